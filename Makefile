@@ -1,23 +1,25 @@
-# What a newcomer, a developer and CI type. "make run" is all it takes; docs/install.md has the rest.
+# Entry points for users, developers and CI. Start with "make run"; see docs/install.md and docs/testing.md.
 
 VENV := .venv
 BIN := $(VENV)/bin
 ASSETS := assets/node_modules/.installed
 WORDS := locale/zh_Hans/LC_MESSAGES/django.mo
 PYTEST_ARGS ?=
+WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run nodes setup test pytest soak soak-consensus soak-lives soak-processes soak-rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run nodes setup test pytest test-integration soak soak-seed soak-consensus soak-lives soak-processes soak-rabbitmq soak-releases rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    set up what is missing, then run cluster, web, worker and beat; Ctrl-C stops them"
 	@echo "make nodes  run nodes without a console; with JOIN=... (from manage.py cluster invite) as another cluster's"
 	@echo "make setup  only set up (a virtual environment in $(VENV))"
-	@echo "make test   lint, then every test (as root or with sudo it installs browser and RabbitMQ for them)"
+	@echo "make test   linters and the fast test tier; needs no root and no system packages"
+	@echo "make test-integration  real clusters, browser, RabbitMQ; installs what it can and names what it skips"
+	@echo "make soak   hours of random faults and older RabbitMQ releases; SEED=n reproduces a run, SEEDS=n sets its length"
 	@echo "make lint   only the linters"
-	@echo "make soak   faults at random for hours, from SEED on: SEEDS lives of a cluster (100)"
-	@echo "make bench  the benchmark, beside RabbitMQ where that is installed"
-	@echo "make bench-console  what 10,000 queues and 200 open browsers cost"
-	@echo "make lock   resolve the dependencies anew, into requirements/*.lock"
+	@echo "make bench  the throughput benchmark, compared with RabbitMQ 4.2 if that can be installed"
+	@echo "make bench-console  the cost of 10,000 queues and 200 open browsers"
+	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
 
 run: setup
 	@exec $(BIN)/python manage.py run
@@ -33,7 +35,7 @@ $(ASSETS): assets/package-lock.json requirements/assets.sh requirements/npm.lock
 %.mo: %.po | $(VENV)/.run-installed
 	@$(BIN)/python -m mqconsole.translations compile
 
-# Stamps live inside the environment: when it goes, so do they.
+# The stamp files are inside the virtual environment, so deleting it also resets them.
 $(VENV)/.run-installed: requirements/run.lock requirements/setup.sh
 	@sh requirements/setup.sh $(VENV) requirements/run.lock
 	@touch $@
@@ -42,19 +44,28 @@ $(VENV)/.dev-installed: requirements/dev.lock requirements/setup.sh
 	@sh requirements/setup.sh $(VENV) requirements/dev.lock
 	@touch $@ $(VENV)/.run-installed
 
-# Linters beside the tests, each with its output in one piece; both go on when the other has failed.
+# Tests start hundreds of Python processes, so bytecode caching is enabled even if the environment disables it.
+PYTEST = home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
+	&& PYTHONDONTWRITEBYTECODE= MQ_HOME="$$home" $(BIN)/python -m pytest
+# One worker per core. The limit keeps the workers within the port ranges of tests/cluster/harness.py.
+PARALLEL = -n $(WORKERS) --maxprocesses 16 --dist loadfile --no-loadscope-reorder
+
+# Linters and tests run side by side, and a failure of one does not stop the other.
 test: $(VENV)/.dev-installed $(ASSETS) $(WORDS)
-	@sh requirements/debian.sh
 	@$(MAKE) --no-print-directory --jobs=2 --keep-going --output-sync=target lint pytest
 
-# Many tests wait for clusters: twice as many workers as CI has cores. "+" has make show their output as it comes.
-# Hundreds of programs are started: what Python compiles is kept, also where the environment says otherwise.
+# "+" makes the output appear immediately despite --output-sync.
 pytest: $(VENV)/.dev-installed $(ASSETS) $(WORDS)
-	+@home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
-		&& PYTHONDONTWRITEBYTECODE= MQ_HOME="$$home" $(BIN)/python -m pytest -n 4 --dist loadfile \
-			--no-loadscope-reorder --durations=25 $(PYTEST_ARGS)
+	+@$(PYTEST) --tier fast $(PARALLEL) --durations=10 $(PYTEST_ARGS)
 
-# Apart, so that "make -k lint" shows all there is to mend.
+test-integration: $(VENV)/.dev-installed $(ASSETS) $(WORDS) rabbitmq
+	@sh requirements/debian.sh integration
+	@$(PYTEST) --tier integration $(PARALLEL) --durations=25 $(PYTEST_ARGS)
+
+rabbitmq: $(VENV)/.dev-installed
+	@sh requirements/rabbitmq.sh $(VENV)
+
+# Separate targets, so that "make -k lint" reports the findings of every linter.
 lint: lint-code lint-format lint-types lint-imports lint-templates
 
 lint-code: $(VENV)/.dev-installed
@@ -72,27 +83,40 @@ lint-imports: $(VENV)/.dev-installed
 lint-templates: $(VENV)/.dev-installed
 	$(BIN)/djlint templates --lint --quiet
 
-SEED ?= 0
+# ":=" draws the random seed once. "?=" would draw a new one at every use.
+ifndef SEED
+SEED := $(strip $(shell od -An -N3 -tu4 /dev/urandom))
+endif
 SEEDS ?= 100
 
-# The same seeds are the same lives; what failed is told at the end of each part. With -k all parts run.
-soak: soak-consensus soak-lives soak-processes soak-rabbitmq
+# Every part runs even if an earlier one fails.
+soak:
+	@$(MAKE) --no-print-directory --keep-going SEED=$(SEED) \
+		soak-consensus soak-lives soak-processes soak-rabbitmq soak-releases
 
-soak-consensus: $(VENV)/.dev-installed
+soak-seed:
+	@echo "soak: to reproduce this run, pass SEED=$(SEED) SEEDS=$(SEEDS)"
+
+soak-consensus: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $$(($(SEEDS) * 100)) --keep-going
 
-soak-lives: $(VENV)/.dev-installed
+soak-lives: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.sim.system --seed $(SEED) --seeds $(SEEDS)
 
-soak-processes: $(VENV)/.dev-installed
+soak-processes: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.cluster.chaos --seed $(SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.cluster.chaos_machines --seed $(SEED) --seeds $(SEEDS)
 
-soak-rabbitmq: $(VENV)/.dev-installed
-	CHAOS=$(SEED):$(SEEDS) $(BIN)/python -m pytest -q -x tests/peers/chaos.py
+soak-rabbitmq: $(WORDS) rabbitmq soak-seed
+	@export CHAOS=$(SEED):$(SEEDS) && $(PYTEST) -x tests/peers/chaos.py $(PYTEST_ARGS)
 
-bench: $(VENV)/.dev-installed
-	$(BIN)/python -m tests.bench
+# All other tests with the "soak" marker: RabbitMQ 3.10, and the migration from it to 4.2.
+soak-releases: $(WORDS) rabbitmq
+	@sh requirements/debian.sh soak
+	@$(PYTEST) --tier soak --ignore tests/peers/chaos.py $(PYTEST_ARGS)
+
+bench: rabbitmq
+	$(BIN)/python -m tests.bench $(BENCH_ARGS)
 
 bench-console: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.bench.many_queues

@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Settings, hooks and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -24,29 +24,26 @@ from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.harness import failures
 from tests.patience import PATIENCE
 
-# Each test client would read all static files before its first request.
+# Otherwise every test client scans all static files before its first request.
 console.WHITENOISE_AUTOREFRESH = True
 
-# A machine that was suspended for longer than that would else fail whoever was just connecting.
+# pika's default timeouts are too short for a machine that stalls while a test is connecting.
 Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = PATIENCE
 
-# How long an example takes says more about who else is on the machine than about the code.
+# The duration of an example depends more on the load of the machine than on the code under test.
 settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("shared machine")
 
-TOGETHER: Final = ("tests/peers/", "tests/cluster/conformance/")
-"""Folders whose tests share programs that take long to start: one worker has all of each."""
-OLDER: Final = "3.10"
-"""The release of RabbitMQ whose tests are a half of their folder's: another worker has them."""
+SHARED_FIXTURE_FOLDERS: Final = ("tests/peers/", "tests/cluster/conformance/")
+"""Folders whose tests share processes that are slow to start. Each folder runs on a single worker."""
 SQLITE: Final = console.DATABASES["default"]["ENGINE"] == "django.db.backends.sqlite3"
 
 
 class Scheduling(LoadFileScheduling):
-    """Each file, and each folder of ``TOGETHER``, goes to one worker."""
+    """Send each file, and each of the ``SHARED_FIXTURE_FOLDERS``, to one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
-        scope = next(filter(nodeid.startswith, TOGETHER), super()._split_scope(nodeid))
-        return f"{scope}{OLDER}" if OLDER in nodeid else scope
+        return next(filter(nodeid.startswith, SHARED_FIXTURE_FOLDERS), super()._split_scope(nodeid))
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduling | None:
@@ -54,20 +51,20 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Schedul
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests, and Django, are there to the end: looking for garbage there took a fifth of all time."""
+    """Exclude the collected tests and Django from garbage collection. Scanning them took a fifth of the run."""
     gc.freeze()
     gc.set_threshold(20_000, 10, 20)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Clusters keep what they wrote once a test has failed."""
+    """Record failures, so that clusters keep their data directories for debugging."""
     if report.failed:
         failures.append(report.nodeid)
 
 
 @pytest.fixture(scope="session")
 def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A new console's database, to be copied. Migrating takes seconds: one worker does it for all."""
+    """A migrated SQLite database for tests to copy. Migrating takes seconds, so one worker does it for all."""
     shared = tmp_path_factory.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
         shared = shared.parent
@@ -85,7 +82,7 @@ def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 check=True,
             )
             with closing(sqlite3.connect(home / "console.sqlite3")) as database, database:
-                # They are sealed with this home's key.
+                # The settings are encrypted with the secret key of this temporary home.
                 database.execute("UPDATE brokers_cluster SET settings = '{}'")
             (home / "console.sqlite3").rename(path)
     return path
@@ -95,7 +92,7 @@ def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def django_db_modify_db_settings(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """A file, not memory: threads read it, too. For all tests, since a worker keeps the one that it began with."""
+    """Use a database file, which threads can share. This applies to all tests: a worker sets up its database once."""
     if SQLITE:
         path = tmp_path_factory.mktemp("database") / "console.sqlite3"
         shutil.copy(request.getfixturevalue("migrated"), path)
@@ -104,5 +101,5 @@ def django_db_modify_db_settings(
 
 @pytest.fixture(scope="session")
 def django_db_keepdb() -> bool:
-    """The copied file is used as it is."""
+    """Use the copied database without migrating it again."""
     return SQLITE

@@ -1,17 +1,24 @@
-"""Tests whose programs are not installed."""
+"""Skipping tests whose system requirements are missing. Every such skip goes through ``skip_loudly``."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import warnings
 from typing import NoReturn
 
 import pytest
 
 
-def skip_loudly(text: str) -> NoReturn:
-    """Skip the test and say why; in CI, where all is to be there, that is a failure."""
+def skip_loudly(reason: str) -> NoReturn:
+    """Skip the test with a warning. In CI, where everything must be installed, fail it instead."""
     if os.environ.get("CI"):
-        pytest.fail(text)
-    warnings.warn(text, stacklevel=3)
-    pytest.skip(text)
+        pytest.fail(reason)
+    warnings.warn(reason, stacklevel=3)
+    pytest.skip(reason)
+
+
+def require_program(name: str, package: str) -> None:
+    """Skip the test unless the program ``name``, from the Debian ``package``, is on the PATH."""
+    if shutil.which(name) is None:
+        skip_loudly(f"{name} is not installed: apt-get install {package}")

@@ -1,4 +1,4 @@
-"""How long tests wait for what has to come."""
+"""Timeouts and polling for tests. docs/testing.md describes which timeouts allow a rerun."""
 
 from __future__ import annotations
 
@@ -6,17 +6,38 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-Found = TypeVar("Found")
+T = TypeVar("T")
 
 PATIENCE: Final = 240.0
-"""Seconds. Far more than anything takes: machines that are shared stand still for a minute now and then, and a test
-that fails then says nothing about the project. What comes in time costs none of it."""
+"""The default timeout in seconds. It is generous because shared machines sometimes stall for a minute."""
 
 
-def until(look: Callable[[], Found | None], what: str) -> Found:
-    """The first thing that ``look`` finds. Raises AssertionError that says ``what`` did not come."""
+class ReadinessTimeout(Exception):
+    """A process did not start or stop, or a cluster did not become ready, in time.
+
+    An integration test that fails with this exception is rerun once. Never raise it from a wait for messages, confirms
+    or message counts: there, a timeout is how a lost message shows. It is deliberately not an ``AssertionError``.
+    """
+
+
+class ConnectTimeout(ReadinessTimeout, TimeoutError):
+    """A socket timed out while connecting. Reconnect loops still catch it as an ``OSError``."""
+
+
+def until(condition: Callable[[], T | None], what: str) -> T:
+    """Poll ``condition`` and return its first true value. Raise ``AssertionError`` on timeout."""
+    return _poll(condition, what, AssertionError)
+
+
+def until_ready(condition: Callable[[], T | None], what: str) -> T:
+    """Like ``until``, for process start and readiness only. Raise ``ReadinessTimeout`` on timeout."""
+    return _poll(condition, what, ReadinessTimeout)
+
+
+def _poll(condition: Callable[[], T | None], what: str, error: type[Exception]) -> T:
     deadline = time.monotonic() + PATIENCE
-    while not (found := look()):
-        assert time.monotonic() < deadline, f"{what}: not within {PATIENCE:.0f} s"
+    while not (value := condition()):
+        if time.monotonic() >= deadline:
+            raise error(f"{what}: not within {PATIENCE:.0f} s")
         time.sleep(0.1)
-    return found
+    return value

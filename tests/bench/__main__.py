@@ -48,11 +48,16 @@ def main() -> None:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cluster = stack.enter_context(Cluster(home / "mqconsole")).start()
         brokers = {"mqconsole": (cluster.node("node1").amqp, False)}
-        if rabbitmq.is_installed():
+        rabbitmq_version = None
+        if rabbitmq.REFERENCE.is_installed:
             rabbit = stack.enter_context(rabbitmq.RabbitCluster(home / "rabbitmq", 3))
             brokers["RabbitMQ quorum queue"] = (rabbit.ports[0], True)
+            rabbitmq_version = rabbit.version()
+            print(f"RabbitMQ {rabbitmq_version}", flush=True)
         else:
-            print("RabbitMQ is not installed: measured alone", file=sys.stderr)
+            print(
+                f"Measuring without RabbitMQ. To compare, {rabbitmq.REFERENCE.install_hint}.", file=sys.stderr
+            )
         results: dict[str, list[int]] = {name: [] for name in brokers}
         for _ in range(options.runs):
             for name, (port, quorum) in brokers.items():
@@ -63,7 +68,7 @@ def main() -> None:
     for name, rates in results.items():
         ratio = f"{medians[name] / reference:.1f}" if reference else "-"
         print(f"{name:24}{medians[name]:16,.0f}{ratio:>8}  {rates}")
-    report = {"cores": os.cpu_count(), "runs": results, "medians": medians}
+    report = {"cores": os.cpu_count(), "rabbitmq": rabbitmq_version, "runs": results, "medians": medians}
     options.output.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
 
 

@@ -74,7 +74,7 @@ def main() -> None:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         cluster = stack.enter_context(Cluster(home / "mqconsole")).start()
         brokers = {"mqconsole": (cluster.node("node1").amqp, False)}
-        if rabbitmq.is_installed():
+        if rabbitmq.REFERENCE.is_installed:
             rabbit = stack.enter_context(rabbitmq.RabbitCluster(home / "rabbitmq", 3))
             brokers["RabbitMQ quorum queue"] = (rabbit.ports[0], True)
         for _ in range(options.runs):

@@ -92,6 +92,7 @@ class Rabbit:
         (home / "rabbitmq.conf").write_text("".join(lines))
         environment = {
             "HOME": str(home),
+            "PATH": rabbitmq.REFERENCE.search_path,
             "RABBITMQ_NODENAME": f"rabbit@{machine.address}",
             "RABBITMQ_USE_LONGNAME": "true",
             "RABBITMQ_MNESIA_BASE": str(home),
@@ -103,7 +104,7 @@ class Rabbit:
         }
         with machine.inside(), (home / "output").open("wb") as output:
             subprocess.Popen(
-                [str(rabbitmq.SERVER)],
+                [str(rabbitmq.REFERENCE.scripts / "rabbitmq-server")],
                 env={**os.environ, **environment},
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -190,7 +191,7 @@ def measure(kind: type[Embedded | Rabbit], delay: float, seconds: float) -> dict
 
 BROKERS: Final[dict[str, type[Embedded | Rabbit]]] = {
     "mqconsole": Embedded,
-    **({"RabbitMQ": Rabbit} if rabbitmq.is_installed() else {}),
+    **({"RabbitMQ": Rabbit} if rabbitmq.REFERENCE.is_installed else {}),
 }
 
 

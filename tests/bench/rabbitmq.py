@@ -1,68 +1,81 @@
-"""RabbitMQ nodes from Debian's packages, on ports and in folders of their own."""
+"""RabbitMQ clusters for tests and benchmarks, on free loopback ports and in temporary directories."""
 
 from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import signal
 import subprocess
-import time
+import sys
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
 from brokers.supervisor.child import end_with_parent
 from tests.cluster.harness import free_base
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until_ready
 
-SERVER: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-CONTROL: Final = Path("/usr/lib/rabbitmq/bin/rabbitmqctl")
-EPMD: Final = Path("/usr/bin/epmd")
-OFTEN: Final = "-rabbit quorum_tick_interval 500 -rabbit stream_tick_interval 500"
-"""Milliseconds after which these queues tell their figures again."""
-FRUGAL: Final = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"
-"""One scheduler, which doesn't spin while it waits: where speed is not measured, others need the processors."""
+FAST_TICKS: Final = "-rabbit quorum_tick_interval 500 -rabbit stream_tick_interval 500"
+"""Make quorum queues and streams report their metrics every 500 ms."""
+ONE_SCHEDULER: Final = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"
+"""One Erlang scheduler without busy waiting, which leaves the CPU to other tests. Benchmarks do not use it."""
 STARTED: Final = " completed with "
-"""What a node prints then, and the number of its plugins."""
-KINDS: Final = ("global", "basic", "detailed")
-"""Of the figures that the management API keeps."""
+"""A node prints this, followed by the number of its plugins, when it has started."""
+RETENTION_POLICIES: Final = ("global", "basic", "detailed")
 
 
-NEXT: Final = Path("/var/lib/mqconsole-tests/rabbitmq-4.0")
-"""The files of a newer Debian, whose RabbitMQ is 4.0 (``requirements/debian.sh``)."""
-INSIDE: Final = """
-set -e
-mkdir -p "$0/proc"
-for one in "$1" /dev /etc/hosts /etc/passwd; do
-    [ -d "$one" ] && mkdir -p "$0$one" || touch "$0$one"
-    mount --bind "$one" "$0$one"
-done
-mount -t proc proc "$0/proc"
-shift
-exec chroot "$0" "$@"
-"""
-"""Runs a program of another Debian, whose files are in $0, that sees the folder $1; nobody else sees the mounts."""
+@dataclass(frozen=True)
+class Release:
+    """A RabbitMQ release series and the directory in which it is installed."""
+
+    series: str
+    directory: Path
+    """A conda environment, an unpacked generic Unix build, or Debian's ``/usr/lib/rabbitmq``."""
+    install_hint: str
+
+    @property
+    def scripts(self) -> Path:
+        """The directory that contains ``rabbitmq-server`` and the CLI tools."""
+        candidates = [self.directory / name for name in ("lib/rabbitmq/sbin", "sbin", "bin")]
+        return next((path for path in candidates if (path / "rabbitmq-server").exists()), candidates[0])
+
+    @property
+    def is_installed(self) -> bool:
+        return (self.scripts / "rabbitmq-server").exists()
+
+    @property
+    def search_path(self) -> str:
+        """The PATH for RabbitMQ's scripts. A conda environment brings its own Erlang, which must come first."""
+        erlang = self.directory / "lib" / "erlang" / "bin"
+        return os.pathsep.join([str(erlang), os.environ["PATH"]]) if erlang.is_dir() else os.environ["PATH"]
 
 
-def is_installed(root: Path | None = None) -> bool:
-    """Whether Debian's rabbitmq-server is here, or that of the Debian whose files are in ``root``."""
-    return (root / SERVER.relative_to("/") if root else SERVER).exists()
+REFERENCE: Final = Release(
+    "4.2",
+    Path(os.environ.get("MQ_RABBITMQ_DIR") or Path(sys.prefix) / "rabbitmq").absolute(),
+    "install micromamba and run `sh requirements/rabbitmq.sh .venv`, or set MQ_RABBITMQ_DIR",
+)
+"""The release that the integration tier and the benchmarks use."""
+OLDEST: Final = Release("3.10", Path("/usr/lib/rabbitmq"), "apt-get install rabbitmq-server on Debian 12")
+"""The oldest supported release, which the soak tier uses."""
 
 
 class RabbitCluster:
-    """A cluster of RabbitMQ nodes under ``home``; a context manager that ends what it started.
+    """A cluster of RabbitMQ nodes under ``home``. The context manager stops every process that it started.
 
-    Node i takes clients at ``ports[i]``; with ``management`` its API is at ``urls[i]``. The nodes find each other
-    by an epmd (Erlang's port mapper) of their own, since one that they start themselves would stay. With ``root``
-    it is the RabbitMQ of the Debian whose files are there; that takes root's rights.
+    Node i accepts clients on ``ports[i]``; with ``management`` its HTTP API is at ``urls[i]``. The cluster runs its
+    own epmd (Erlang's port mapper), because one that a node starts would outlive the node.
     """
 
     def __init__(
-        self, home: Path, nodes: int = 1, *, management: bool = False, root: Path | None = None
+        self, home: Path, nodes: int = 1, *, management: bool = False, release: Release = REFERENCE
     ) -> None:
         self.home = home
-        self._inside = ["unshare", "--mount", "sh", "-c", INSIDE, str(root), str(home)] if root else []
+        self.release = release
+        self._search_path = release.search_path
         base = free_base(nodes + 1)
         self.ports = [base + number for number in range(nodes)]
         self._management = management
@@ -72,7 +85,7 @@ class RabbitCluster:
 
     @property
     def urls(self) -> list[str]:
-        """Where the nodes' management API is."""
+        """The URLs of the nodes' management API."""
         return [f"http://127.0.0.1:{port + 10_000}" for port in self.ports] if self._management else []
 
     def _environment(self, number: int) -> dict[str, str]:
@@ -81,6 +94,7 @@ class RabbitCluster:
         return {
             **os.environ,
             "HOME": str(self.home),
+            "PATH": self._search_path,
             "RABBITMQ_NODENAME": self.node(number),
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(port),
@@ -93,20 +107,21 @@ class RabbitCluster:
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_CRASH_DUMP": str(folder / "erl_crash.dump"),
             "ERL_EPMD_PORT": str(self._mapper),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{FRUGAL} {OFTEN}" if self._management else "",
-            "RABBITMQ_CTL_ERL_ARGS": FRUGAL,
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{ONE_SCHEDULER} {FAST_TICKS}"
+            if self._management
+            else "",
+            "RABBITMQ_CTL_ERL_ARGS": ONE_SCHEDULER,
         }
 
     def node(self, number: int) -> str:
-        """A node's name."""
+        """Return the Erlang node name of a node."""
         return f"rabbit{number}@localhost"
 
     def __enter__(self) -> Self:
         try:
             self.home.mkdir(parents=True, exist_ok=True)
-            self._start(
-                [str(EPMD), "-port", str(self._mapper), "-address", "127.0.0.1"], dict(os.environ), "epmd"
-            )
+            epmd = shutil.which("epmd", path=self._search_path) or "epmd"
+            self._start([epmd, "-port", str(self._mapper), "-address", "127.0.0.1"], dict(os.environ), "epmd")
             for number in range(len(self.ports)):
                 self._start_node(number)
         except BaseException:
@@ -120,7 +135,7 @@ class RabbitCluster:
         self._end()
 
     def add_node(self) -> None:
-        """Have one more node join the others."""
+        """Start another node and join it to the cluster."""
         self.ports.append(free_base(1))
         self._start_node(len(self.ports) - 1)
 
@@ -130,12 +145,14 @@ class RabbitCluster:
 
     def start_again(self, number: int) -> None:
         """Start a node, and wait until it serves."""
-        self._start([str(SERVER)], self._environment(number), f"rabbit{number}")
+        self._start(
+            [str(self.release.scripts / "rabbitmq-server")], self._environment(number), f"rabbit{number}"
+        )
         self._nodes[number] = self._processes[-1]
         self._wait(number)
 
     def end(self, number: int, how: signal.Signals = signal.SIGKILL) -> None:
-        """End a node: at once, or by SIGTERM as a machine does that is shut down."""
+        """Stop a node with SIGKILL, or gracefully with SIGTERM."""
         process = self._nodes[number]
         os.killpg(process.pid, how)
         process.wait(PATIENCE)
@@ -144,7 +161,7 @@ class RabbitCluster:
         folder = self.home / f"rabbit{number}"
         folder.mkdir()
         lines = []
-        if number:  # it joins the first, which runs
+        if number:  # Join the first node, which is already running.
             found = "cluster_formation.classic_config.nodes"
             lines = [f"{found}.{one + 1} = {self.node(one)}" for one in (0, number)]
         if self._management:
@@ -152,16 +169,16 @@ class RabbitCluster:
             lines += [
                 "management.tcp.ip = 127.0.0.1",
                 f"management.tcp.port = {self.ports[number] + 10_000}",
-                # Tests wait for figures: they are made each half second, and one a second is kept.
+                # Tests wait for metrics: collect them every 500 ms and retain one sample per second.
                 "collect_statistics_interval = 500",
-                *(f"management.sample_retention_policies.{kind}.minute = 1" for kind in KINDS),
+                *(f"management.sample_retention_policies.{kind}.minute = 1" for kind in RETENTION_POLICIES),
             ]
         (folder / "rabbitmq.conf").write_text("\n".join([*lines, ""]))
 
     def _start(self, command: list[str], env: dict[str, str], name: str) -> None:
         with (self.home / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(
-                [*self._inside, *command],
+                command,
                 env=env,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -171,29 +188,37 @@ class RabbitCluster:
         self._processes.append(process)
 
     def _wait(self, number: int) -> None:
-        """Until it says that it has begun: it lets clients in before, and others don't count on it yet."""
-        deadline, log = time.monotonic() + PATIENCE, self.home / f"rabbit{number}.log"
-        while STARTED not in (said := log.read_text(errors="replace")):
-            if time.monotonic() > deadline or self._nodes[number].poll() is not None:
-                raise RuntimeError(f"RabbitMQ node {number} did not start:\n{said[-2000:]}")
-            time.sleep(0.1)
+        """Wait for the startup message. A node accepts clients earlier, before its peers consider it running."""
+        log = self.home / f"rabbit{number}.log"
+
+        def has_started() -> bool:
+            output = log.read_text(errors="replace")
+            if self._nodes[number].poll() is not None:
+                raise RuntimeError(f"RabbitMQ node {number} exited during startup:\n{output[-2000:]}")
+            return STARTED in output
+
+        until_ready(has_started, f"RabbitMQ node {number} starts (see {log})")
+
+    def version(self) -> str:
+        """Return the exact RabbitMQ version, for example "4.2.5"."""
+        return self.control(0, "version").strip()
 
     def commands(self, folder: Path) -> Path:
-        """A folder with RabbitMQ's commands as they are on a machine of the first node's."""
+        """Create ``folder`` with wrappers that run RabbitMQ's CLI tools against the first node."""
         folder.mkdir()
         ours = {name: text for name, text in self._environment(0).items() if os.environ.get(name) != text}
         settings = " ".join(f"{name}={shlex.quote(text)}" for name, text in ours.items())
-        for program in CONTROL.parent.glob("rabbitmq*"):
+        for program in self.release.scripts.glob("rabbitmq*"):
             script = folder / program.name
-            command = shlex.join([*self._inside, str(program)])
+            command = shlex.quote(str(program))
             script.write_text(f'#!/bin/sh\nexec env {settings} {command} "$@"\n')
             script.chmod(0o700)
         return folder
 
     def control(self, number: int, *command: str) -> str:
-        """What ``rabbitmqctl`` prints when it does ``command`` on a node."""
+        """Run ``rabbitmqctl`` on a node and return its output."""
         done = subprocess.run(
-            [*self._inside, str(CONTROL), *command],
+            [str(self.release.scripts / "rabbitmqctl"), *command],
             env=self._environment(number),
             capture_output=True,
             check=False,
@@ -203,8 +228,8 @@ class RabbitCluster:
         return done.stdout
 
     def _end(self) -> None:
-        """At once: their data goes with the folder. The mapper, which was first, goes last."""
+        """Kill all processes, epmd last. The data is temporary, so a graceful shutdown is not needed."""
         for process in reversed(self._processes):
-            with suppress(ProcessLookupError):  # it has ended by itself, and so have its children
+            with suppress(ProcessLookupError):  # The process group has already exited.
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait(PATIENCE)

@@ -6,7 +6,7 @@ from __future__ import annotations
 import socket
 import struct
 
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, ConnectTimeout
 
 _HEAD = struct.Struct(">BHI")
 END = b"\xce"
@@ -64,6 +64,12 @@ class RawClient:
     """A connection with channel 1 open."""
 
     def __init__(self, port: int, host: str = "127.0.0.1", vhost: str = "/") -> None:
+        try:
+            self._open(host, port, vhost)
+        except TimeoutError as error:
+            raise ConnectTimeout(f"no AMQP connection to {host}:{port} within {PATIENCE:g} s") from error
+
+    def _open(self, host: str, port: int, vhost: str) -> None:
         self.socket = socket.create_connection((host, port), timeout=PATIENCE)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._buffer = b""

@@ -21,7 +21,8 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from brokers.supervisor.child import PROJECT_ROOT, end_with_parent
 from tests.cluster.harness import Cluster, free_port
-from tests.patience import PATIENCE
+from tests.missing import skip_loudly
+from tests.patience import PATIENCE, ReadinessTimeout
 
 CHROMIUM: Final = next(
     filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "chromium-browser"))), None
@@ -98,13 +99,22 @@ expect.set_options(timeout=TIMEOUT)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Say loudly that there is no browser, instead of failing one by one."""
+    """Add the ``browser`` marker to every test in this folder."""
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents:
             item.add_marker(pytest.mark.browser)
-            if CHROMIUM is None:
-                item.add_marker(pytest.mark.skip(reason="no Chromium: apt-get install chromium"))
+
+
+def require_chromium() -> None:
+    """Skip the test if Chromium is not installed."""
+    if CHROMIUM is None:
+        skip_loudly("Chromium is not installed: apt-get install chromium")
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _chromium_is_installed() -> None:
+    require_chromium()
 
 
 class Console:
@@ -216,7 +226,8 @@ class Console:
         deadline = time.monotonic() + START
         while not self._answers():
             assert self._process.poll() is None, self.log.read_text()
-            assert time.monotonic() < deadline, "the web server did not come up"
+            if time.monotonic() > deadline:
+                raise ReadinessTimeout(f"the web server did not start within {START:g} s")
             time.sleep(0.05)
 
     @property

@@ -28,7 +28,7 @@ from tests.cluster.chaos_links import Network
 from tests.cluster.chaos_traffic import ChaosTraffic
 from tests.cluster.harness import Cluster
 from tests.cluster.traced_node import TRACE
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, ReadinessTimeout
 from tests.powercut import cut_power
 
 QUEUES = 3
@@ -405,7 +405,7 @@ def main(live: Callable[[Path, int, float], Outcome], about: str | None) -> int:
         with tempfile.TemporaryDirectory() as home:
             try:
                 outcome = live(Path(home), seed, options.seconds)
-            except AssertionError as error:
+            except (AssertionError, ReadinessTimeout) as error:
                 failed += 1
                 print(f"FAILED {error}", flush=True)
                 if options.keep is not None:

@@ -25,7 +25,7 @@ from brokers.engine.control.protocol import ControlError
 from brokers.supervisor.child import PROJECT_ROOT, end_with_parent
 from brokers.supervisor.nodes import has_quorum, is_complete
 from tests.bench.rawclient import RawClient
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, ReadinessTimeout
 
 SIDES: Final = 24
 """Processes that may look for ports at the same time on one machine."""
@@ -218,7 +218,7 @@ class Cluster:
             leader: str | None = self.queue(queue, vhost)["leader"]
             return leader
 
-        return self.wait_for(leads, f"queue {queue!r} has a leader")
+        return self.wait_until_ready(leads, f"queue {queue!r} has a leader")
 
     def followers(self, queue: str, vhost: str = "/") -> list[str]:
         """The running nodes that do not lead ``queue``."""
@@ -233,21 +233,21 @@ class Cluster:
             leader: str | None = self.queue(queue, vhost, node=others[0])["leader"]
             return leader if leader != other_than else None
 
-        return self.wait_for(moved, f"queue {queue!r} is led by another node than {other_than}")
+        return self.wait_until_ready(moved, f"queue {queue!r} is led by another node than {other_than}")
 
     def wait_for_quorum(self, node: str | None = None) -> dict[str, Any]:
         """The first snapshot of a cluster that serves."""
-        return self.wait_for(lambda: _if(has_quorum, self.snapshot(node)), "a quorum serves")
+        return self.wait_until_ready(lambda: _if(has_quorum, self.snapshot(node)), "a quorum serves")
 
     def wait_until_complete(self) -> None:
         """Wait until every running node sees every node run, under a leader."""
         for name in self.running():
-            self.wait_for(partial(self._sees_all, name), f"{name} sees all nodes run")
+            self.wait_until_ready(partial(self._sees_all, name), f"{name} sees all nodes run")
 
     def wait_until_running(self, name: str) -> None:
         """Wait until all running nodes see the one called ``name`` run."""
         for witness in self.running():
-            self.wait_for(partial(self._sees, witness, name), f"{witness} sees {name} run")
+            self.wait_until_ready(partial(self._sees, witness, name), f"{witness} sees {name} run")
 
     def wait_until_caught_up(self, queue: str, vhost: str = "/") -> None:
         """Wait until every replica of ``queue`` runs and has all of its log."""
@@ -259,10 +259,28 @@ class Cluster:
         self.wait_for(caught_up, f"all replicas of {queue!r} are up to date")
 
     def wait_for(self, condition: Callable[[], T | None], what: str, timeout: float = PATIENCE) -> T:
-        """The first true value of ``condition``; a ControlError in it counts as not yet.
+        """Poll ``condition`` and return its first true value. A ``ControlError`` counts as false.
 
-        Raises AssertionError that says ``what`` did not come true, and what was last seen.
+        Raise ``AssertionError`` on timeout, so the test is never rerun. Use this for every wait that involves messages.
         """
+        return self._poll(condition, what, timeout, AssertionError)
+
+    def wait_until_ready(self, condition: Callable[[], T | None], what: str, timeout: float = PATIENCE) -> T:
+        """Like ``wait_for``, for process start and elections only. Raise ``ReadinessTimeout`` on timeout.
+
+        If a node has crashed, the timeout is not caused by a slow machine, and ``AssertionError`` is raised instead.
+        """
+        try:
+            return self._poll(condition, what, timeout, ReadinessTimeout)
+        except ReadinessTimeout as error:
+            expected = (None, 0, -signal.SIGKILL, -signal.SIGTERM)
+            crashed = [name for name, process in self._processes.items() if process.poll() not in expected]
+            assert not crashed, f"{', '.join(crashed)} crashed; {error}"
+            raise
+
+    def _poll(
+        self, condition: Callable[[], T | None], what: str, timeout: float, failure: type[Exception]
+    ) -> T:
         deadline = time.monotonic() + timeout
         while True:
             try:
@@ -272,7 +290,7 @@ class Cluster:
             except ControlError as error:
                 seen = error
             if time.monotonic() > deadline:
-                raise AssertionError(f"not within {timeout:g} s: {what}; last seen: {seen!r:.2000}")
+                raise failure(f"not within {timeout:g} s: {what}; last seen: {seen!r:.2000}")
             time.sleep(self.between_looks)
 
     def log_path(self, name: str) -> Path:

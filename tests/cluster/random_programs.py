@@ -25,8 +25,10 @@ from hypothesis import strategies as st
 from brokers.engine.control.protocol import ControlError
 from tests.bench.rawclient import RawClient, frame, method
 from tests.cluster.harness import Cluster
+from tests.patience import ReadinessTimeout
 from tests.unit.model import values
 
+FAILURES = (AssertionError, ControlError, OSError, ReadinessTimeout)
 VHOST = "random"
 QUEUES = (b"q", b"dead", b"other", b"memory")
 EXCHANGES = (b"", b"dlx", b"late", b"amq.headers", b"amq.fanout", b"amq.topic", b"amq.rabbitmq.trace")
@@ -401,7 +403,7 @@ def run(runs: Runs, number: int, count: int, until: float = float("inf")) -> Non
             return
         try:
             runs.program(steps)
-        except (AssertionError, ControlError, OSError) as error:  # kept, or it would be run once more
+        except FAILURES as error:  # Stored, so that the program is not run again.
             failed.append(error)
 
     programs_of_seed()
@@ -426,7 +428,7 @@ def main() -> int:
                     run(runs, number, 50, until)
                     number += 1
                     print(f"up to seed {number}: {runs.report}", flush=True)
-            except (AssertionError, ControlError, OSError) as error:
+            except FAILURES as error:
                 failures += 1
                 print(f"seed {number} failed: {error!r:.8000}", flush=True)
                 number += 1

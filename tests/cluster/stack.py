@@ -24,7 +24,7 @@ from brokers.models import Operation
 from brokers.supervisor.child import PROJECT_ROOT, end_with_parent
 from tests.cluster.harness import Cluster, discard, free_base, free_port
 from tests.cluster.programs import halt
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, ReadinessTimeout
 
 START: Final = PATIENCE
 """Seconds until the stack must be up: six Python programs on a machine that tests keep busy."""
@@ -55,7 +55,8 @@ class Run:
         deadline = time.monotonic() + START
         while "  Stop " not in (text := self.printed.read_text()):
             assert self.process.poll() is None, f"it ended with {self.process.returncode}:\n{text}"
-            assert time.monotonic() < deadline, f"not up within {START:g} s:\n{text}"
+            if time.monotonic() > deadline:
+                raise ReadinessTimeout(f"not up within {START:g} s:\n{text}")
             time.sleep(0.1)
         return text
 
@@ -88,6 +89,11 @@ class Person:
         self._opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor(self._cookies))
         self.get("/login/")
         self.post("/login/", username=name, password=password)
+
+    @property
+    def cookie_header(self) -> str:
+        """The session's cookies as the value of a ``Cookie`` header."""
+        return "; ".join(f"{cookie.name}={cookie.value}" for cookie in self._cookies)
 
     def get(self, path: str, **query: Any) -> str:
         """A page. Asked for again while the web server is away."""
@@ -163,7 +169,7 @@ class Stack:
 
     def wait_for_another(self, program: str, pid: int) -> None:
         """Wait until the supervisor has started a program again, whose process was ``pid``."""
-        self.cluster.wait_for(lambda: self.pid(program) != pid, f"{program} is started again", PATIENCE)
+        self.cluster.wait_until_ready(lambda: self.pid(program) != pid, f"{program} is started again")
 
     @contextmanager
     def halted(self, program: str) -> Iterator[None]:

@@ -104,8 +104,12 @@ def is_free(port: int) -> bool:
 
 
 def run(*command: object) -> str:
-    """What the program prints, once it ended well."""
-    ended = subprocess.run([str(part) for part in command], capture_output=True, text=True, timeout=PATIENCE)
+    """Run a client, assert that it succeeds, and return its output."""
+    try:
+        ended = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=PATIENCE)
+    except subprocess.TimeoutExpired as error:
+        # A consumer that never exits may be waiting for a lost message, so the test must not be rerun.
+        raise AssertionError(f"the client did not finish within {PATIENCE:g} s") from error
     assert ended.returncode == 0, ended.stderr
     return ended.stdout.strip()
 

@@ -14,6 +14,7 @@ import pytest
 from tests.bench.rawclient import RawClient
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
+from tests.missing import require_program, skip_loudly
 
 QUEUE = "pressed"
 
@@ -31,6 +32,9 @@ def memory(cluster: Cluster, name: str) -> int:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 400 MB of its own (a loop-mounted file: real blocks, real ENOSPC)."""
+    if os.geteuid() != 0:
+        skip_loudly("mounting a file system needs root")
+    require_program("mkfs.ext4", "e2fsprogs")
     image, mount = tmp_path / "disk.img", tmp_path / "disk"
     mount.mkdir()
     with image.open("wb") as file:
@@ -39,16 +43,14 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     mounted = subprocess.run(
         ["mount", "-o", "loop", str(image), str(mount)], capture_output=True, check=False
     )
-    if mounted.returncode and not os.environ.get("CI"):
-        pytest.skip(f"no file system can be mounted here: {mounted.stderr.decode()}")
-    assert mounted.returncode == 0, mounted.stderr.decode()
+    if mounted.returncode:
+        skip_loudly(f"cannot mount a file system: {mounted.stderr.decode()}")
     try:
         yield mount
     finally:
         subprocess.run(["umount", "-l", str(mount)], check=True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system takes root")
 def test_low_disk_blocks_publishers_until_there_is_room(
     make_cluster: Callable[..., Cluster], small_disk: Path
 ) -> None:
@@ -94,7 +96,6 @@ def fill(disk: Path, left: int) -> Path:
     return ballast
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system takes root")
 def test_queues_on_a_disk_without_any_room_can_be_emptied(
     make_cluster: Callable[..., Cluster], small_disk: Path
 ) -> None:
@@ -120,7 +121,6 @@ def test_queues_on_a_disk_without_any_room_can_be_emptied(
         channel.basic_publish("", "taken", b"after")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system takes root")
 def test_messages_die_on_a_full_disk_and_all_their_letters_arrive(
     make_cluster: Callable[..., Cluster], small_disk: Path
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from brokers.supervisor.child import PROJECT_ROOT
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
+from tests.missing import require_program, skip_loudly
 
 
 class Versions(Cluster):
@@ -74,11 +74,10 @@ def before(tmp_path: Path) -> Path:
 
 
 def _git(*arguments: str) -> bytes:
-    if shutil.which("git") is None:
-        pytest.skip("the version before can't be had without git")
+    require_program("git", "git")
     done = subprocess.run(["git", *arguments], cwd=PROJECT_ROOT, capture_output=True)
     if done.returncode:
-        pytest.skip(f"the version before can't be had: {done.stderr.decode()}")
+        skip_loudly(f"cannot read the previous version from Git: {done.stderr.decode()}")
     return done.stdout
 
 

@@ -28,6 +28,7 @@ from monitoring.series.latest import Columns
 from tests.console.fake import FakeCluster
 from tests.console.fake_clients import channel, connection
 from tests.console.test_metrics import AGGREGATED, DETAILED, PER_OBJECT, busy
+from tests.missing import skip_loudly
 
 DEPLOY = Path(settings.BASE_DIR) / "deploy"
 RULES = DEPLOY / "prometheus" / "rules.yml"
@@ -168,12 +169,14 @@ def test_panels_of_the_dashboard_do_not_overlap() -> None:
     assert len(set(ids)) == len(ids)
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="promtool is not here (it is in Debian's package prometheus)")
+@pytest.mark.integration
 def test_promtool_has_nothing_to_say(texts: list[str], tmp_path: Path) -> None:
+    if PROMTOOL is None:
+        skip_loudly("promtool is not installed: it is part of the Debian package prometheus")
     said = subprocess.run([str(PROMTOOL), "--version"], capture_output=True, text=True, check=True)
     version = re.search(r"version (\d+)\.(\d+)", said.stdout + said.stderr)
     if version is None or (int(version[1]), int(version[2])) < (2, 42):
-        pytest.skip("promtool is older than keep_firing_for")
+        skip_loudly("promtool 2.42 or later is needed for keep_firing_for")
     token = tmp_path / "token"
     token.write_text("mqc_x")
     scrape = SCRAPE.read_text().replace("/etc/prometheus/mqconsole.token", str(token))

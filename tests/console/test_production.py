@@ -24,7 +24,8 @@ import pytest
 
 from brokers.supervisor.child import end_with_parent
 from tests.cluster.harness import free_port
-from tests.patience import PATIENCE, until
+from tests.missing import skip_loudly
+from tests.patience import PATIENCE, until_ready
 
 ROOT: Final = Path(__file__).parents[2]
 PASSWORD: Final = "a password for tests alone"
@@ -39,7 +40,13 @@ MISSING: Final = [
     )
     if not found
 ]
-pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}")
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _programs_are_installed() -> None:
+    if MISSING:
+        skip_loudly(f"not installed: apt-get install {' '.join(MISSING)}")
 
 
 def listens(port: int) -> bool:
@@ -93,7 +100,7 @@ class Production:
 
         self._stack.callback(end)
         if port is not None:
-            until(lambda: listens(port) or process.poll() is not None, f"{command[0]} listens")
+            until_ready(lambda: listens(port) or process.poll() is not None, f"{command[0]} listens")
             assert process.poll() is None, Path(log.name).read_text()
 
     def start(self) -> None:
@@ -145,7 +152,7 @@ class Production:
             found = subprocess.run([str(POSTGRES.parent / command[0]), *command[1:]], capture_output=True)
             return found.returncode == 0 or b"already exists" in found.stderr
 
-        until(made, "PostgreSQL serves")
+        until_ready(made, "PostgreSQL serves")
 
     def _proxy(self) -> None:
         certificate, key = self.home / "fullchain.pem", self.home / "privkey.pem"

@@ -13,6 +13,9 @@ from typing import Any
 import pytest
 from django.test import Client
 from django.urls import reverse
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
+    ExportTraceServiceRequest,
+)
 
 from brokers.adapters.base import Cluster as Port
 from brokers.adapters.base import ClusterError, Refused
@@ -25,12 +28,6 @@ from brokers.views.act import seen_of
 from mqconsole.celery import app
 from mqconsole.telemetry import tracing
 from tests.console.fake import FakeCluster
-
-pytest.importorskip("opentelemetry.exporter.otlp.proto.http")
-
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
-    ExportTraceServiceRequest,
-)
 
 SEEN = {"seen": seen_of(Plan(basis={"leader": "node1", "term": 3}))}
 ROUTE = "POST /clusters/<slug:cluster>/queues/<name:vhost>/<name:name>/failover/"

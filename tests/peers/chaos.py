@@ -28,9 +28,12 @@ from brokers.adapters.histories import Caps
 from brokers.models import Cluster, Operation
 from brokers.operations import KINDS, move_way, runner, worker
 from brokers.operations.move_plan import PREFIX
-from tests.bench.rabbitmq import NEXT, RabbitCluster, is_installed
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.patience import PATIENCE, until
+from tests.peers.programs import require_rabbitmq
 from tests.peers.trial import VHOST, Trial
+
+pytestmark = pytest.mark.soak
 
 FIRST, _colon, MANY = os.environ.get("CHAOS", "1:1").partition(":")
 NODES: Final = 3
@@ -49,9 +52,8 @@ def thread() -> Iterator[Executor]:
 @pytest.fixture(scope="module")
 def rabbit(thread: Executor, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitCluster]:
     """One of its own."""
-    if not is_installed(NEXT):
-        pytest.skip("no RabbitMQ 4.0: see requirements/debian.sh")
-    with RabbitCluster(tmp_path_factory.mktemp("chaos"), NODES, management=True, root=NEXT) as cluster:
+    require_rabbitmq(REFERENCE)
+    with RabbitCluster(tmp_path_factory.mktemp("chaos"), NODES, management=True) as cluster:
         yield cluster
 
 

@@ -16,12 +16,11 @@ from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.topology import Policy
 from brokers.engine.config import ClusterConfig
 from brokers.supervisor.background import start_in_background, stop_in_background
-from tests.bench.rabbitmq import NEXT, RabbitCluster, is_installed
+from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.cluster.harness import discard, free_base
-from tests.missing import skip_loudly
 from tests.patience import PATIENCE
-from tests.peers.programs import Programs
+from tests.peers.programs import Programs, require_rabbitmq
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -42,34 +41,34 @@ def _patient_console() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="package", params=[None, NEXT], ids=["3.10", "4.0"])
-def release(request: pytest.FixtureRequest) -> Path | None:
-    """Where the files of a RabbitMQ are: None is Debian's own."""
-    root: Path | None = request.param
-    return root
+@pytest.fixture(
+    scope="package",
+    params=[REFERENCE, pytest.param(OLDEST, marks=pytest.mark.soak)],
+    ids=lambda release: release.series,
+)
+def release(request: pytest.FixtureRequest) -> Release:
+    """The RabbitMQ release under test. The oldest release belongs to the soak tier."""
+    selected: Release = request.param
+    return selected
 
 
 @pytest.fixture(scope="package")
-def rabbits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Path | None], RabbitCluster]]:
-    """Gives the cluster of a release, which is started once for all tests."""
+def rabbits(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Release], RabbitCluster]]:
+    """A function that returns the cluster of a release. Each cluster is started once for all tests."""
     with ExitStack() as started:
 
         @cache
-        def of(release: Path | None) -> RabbitCluster:
-            if not is_installed(release):
-                text = f"no RabbitMQ {'4.0' if release else '3.10'}: see requirements/debian.sh"
-                if release is None:
-                    skip_loudly(text)
-                pytest.skip(text)  # whoever installs it has warned
+        def cluster_of(release: Release) -> RabbitCluster:
+            require_rabbitmq(release)
             home = tmp_path_factory.mktemp("rabbit")
-            return started.enter_context(RabbitCluster(home, management=True, root=release))
+            return started.enter_context(RabbitCluster(home, management=True, release=release))
 
-        yield of
+        yield cluster_of
 
 
 @pytest.fixture(scope="package")
-def rabbit(rabbits: Callable[[Path | None], RabbitCluster], release: Path | None) -> RabbitCluster:
-    """With its management API, shared by all tests: give what you make names of your own."""
+def rabbit(rabbits: Callable[[Release], RabbitCluster], release: Release) -> RabbitCluster:
+    """A cluster with the management API. All tests share it, so use unique names for queues and exchanges."""
     return rabbits(release)
 
 
@@ -123,11 +122,11 @@ def cluster(options: dict[str, Any]) -> Cluster:
 
 @pytest.fixture(params=["classic", "quorum"])
 def programs(
-    rabbit: RabbitCluster, release: Path | None, cluster: Cluster, request: pytest.FixtureRequest
+    rabbit: RabbitCluster, release: Release, cluster: Cluster, request: pytest.FixtureRequest
 ) -> Iterator[Programs]:
     """With queues of a kind, and no messages yet."""
-    if release:
-        # 4.0 limits how often a message of a quorum queue is handed out, so that looks are refused at first.
+    if release is not OLDEST:
+        # Since 4.0, quorum queues have a default delivery limit, and the console refuses to peek into those.
         looks = Policy("/", "looks", "^letters-", "queues", -1, {"delivery-limit": 1_000_000})
         cluster.administration().set_policy(looks)
     found = Programs(rabbit.ports[0], request.param)

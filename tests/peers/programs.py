@@ -8,13 +8,21 @@ from itertools import count
 import pika
 import pytest
 
+from tests.bench.rabbitmq import REFERENCE, Release
+from tests.missing import skip_loudly
 from tests.patience import until
 
-ONE_RELEASE = pytest.mark.parametrize("release", [None], indirect=True, ids=["3.10"])
-"""For what is about the console: releases don't differ in it."""
+ONE_RELEASE = pytest.mark.parametrize("release", [REFERENCE], indirect=True, ids=[REFERENCE.series])
+"""Marks a test of the console itself, whose result does not depend on the RabbitMQ release."""
 LETTERS = 40
 NUMBERS = count()
 """Of queues: figures of one that was deleted are RabbitMQ's for some seconds more."""
+
+
+def require_rabbitmq(release: Release) -> None:
+    """Skip the test if ``release`` is not installed."""
+    if not release.is_installed:
+        skip_loudly(f"RabbitMQ {release.series} is not in {release.directory}: {release.install_hint}")
 
 
 class Programs:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.bench.rabbitmq import RabbitCluster
-from tests.browser.conftest import ARGUMENTS, CHROMIUM, TIMEOUT, Console, sign_in
+from tests.browser.conftest import ARGUMENTS, CHROMIUM, TIMEOUT, Console, require_chromium, sign_in
 from tests.browser.traffic import declare
 from tests.cluster.harness import Cluster
 from tests.peers.programs import ONE_RELEASE
@@ -18,11 +17,11 @@ QUEUE = "console.orders"
 
 
 @ONE_RELEASE
-@pytest.mark.skipif(CHROMIUM is None, reason="no Chromium: apt-get install chromium")
 def test_a_cluster_is_added_seen_live_and_operated(
     rabbit: RabbitCluster, tmp_path: Path, migrated: Path
 ) -> None:
     """The embedded cluster does not even run: that keeps nobody from the other one."""
+    require_chromium()
     declare(rabbit.ports[0], QUEUE)
     with Cluster(tmp_path / "home") as embedded:
         shutil.copy(migrated, embedded.config.home / "console.sqlite3")

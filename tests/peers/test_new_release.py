@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import closing
-from pathlib import Path
 from typing import Any, Final
 
 import pika
@@ -17,9 +16,11 @@ from brokers.models import Cluster
 from brokers.operations import move_way, runner, worker
 from brokers.operations.move import MoveVHost
 from brokers.operations.move_plan import refusal
-from tests.bench.rabbitmq import NEXT, RabbitCluster
+from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.operations import to_the_end
 from tests.patience import until
+
+pytestmark = pytest.mark.soak
 
 VHOST: Final = "upgraded"
 
@@ -79,13 +80,13 @@ def row_of(slug: str, cluster: RabbitCluster) -> Cluster:
 
 
 def test_mirrored_queues_become_quorum_queues_of_the_new_release(
-    db: None, rabbits: Callable[[Path | None], RabbitCluster], settings: Any, monkeypatch: pytest.MonkeyPatch
+    db: None, rabbits: Callable[[Release], RabbitCluster], settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.0/8"]
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
     monkeypatch.setattr(move_way, "LOOK", 0.1)
     monkeypatch.setattr(move_way, "QUIET", 2.0)
-    before, after = rabbits(None), rabbits(NEXT)
+    before, after = rabbits(OLDEST), rabbits(REFERENCE)
     old, new = row_of("old", before), row_of("new", after)
     administration, topology = old.adapter().administration(), old.adapter().topology()
     administration.set_vhost(VHOST)

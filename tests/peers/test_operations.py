@@ -1,4 +1,4 @@
-"""Each operation that there is, done to the embedded cluster, to RabbitMQ 3.10 and to RabbitMQ 4.0.
+"""Each operation that there is, done to the embedded cluster, to RabbitMQ 3.10 and to RabbitMQ 4.2.
 
 An example does it as programs do, and looks at the cluster for what has become of it. What a cluster can't do is
 skipped, for the reason that the console gives; pytest prints that at its end.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -27,7 +26,7 @@ from brokers.models import Backup, Cluster
 from brokers.operations import KINDS, export, move_way, redrive
 from brokers.operations.protection import schedule_of
 from brokers.operations.retention import kept
-from tests.bench.rabbitmq import NEXT, RabbitCluster
+from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.patience import until
 from tests.peers.trial import COUNT, VHOST, Trial
 
@@ -39,10 +38,10 @@ REFUSED: Final = {
     # Two are for RabbitMQ; the others take several machines (tests/cluster/test_machines.py, test_upgrades.py).
     "embedded": {"keep-history", "one-node-a-machine", "to-quorum", "upgrade"},
     "3.10": {*NOT_BY_RABBITMQ, "failover-by-copies", "replica-change", "spread-replicas"},
-    "4.0": NOT_BY_RABBITMQ,
+    "4.2": NOT_BY_RABBITMQ,
 }
 """What each can't do; all else is done."""
-NODES: Final = {"embedded": 1, "3.10": 2, "4.0": 3}
+NODES: Final = {"embedded": 1, "3.10": 2, "4.2": 3}
 """Of RabbitMQ: to fail over by copies takes three."""
 
 Example = Callable[[Trial], object]
@@ -60,16 +59,16 @@ def example(*kinds: str) -> Callable[[Example], Example]:
     return enter
 
 
-@pytest.fixture(scope="module", params=list(REFUSED))
+@pytest.fixture(scope="module", params=["embedded", "4.2", pytest.param("3.10", marks=pytest.mark.soak)])
 def place(
     request: pytest.FixtureRequest,
     supervised: ClusterConfig,
-    rabbits: Callable[[Path | None], RabbitCluster],
+    rabbits: Callable[[Release], RabbitCluster],
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[str, dict[str, Any], int]]:
     """Which cluster it is; how the console reaches the RabbitMQ that queues go to, or come from; an AMQP port."""
     name: str = request.param
-    rabbit = rabbits(None if name == "3.10" else NEXT)
+    rabbit = rabbits(OLDEST if name == OLDEST.series else REFERENCE)
     while len(rabbit.ports) < NODES[name]:
         rabbit.add_node()
     home = tmp_path_factory.mktemp("operations")
@@ -252,7 +251,7 @@ def _(on: Trial) -> None:
 
 def _dead(on: Trial) -> str:
     """The queue that rejected messages came from; these are in the one that is called as the operation."""
-    on.declare(queue_type="classic")  # 4.0 lets nobody look into others without a policy
+    on.declare(queue_type="classic")  # Since 4.0, peeking into a quorum queue needs a policy.
     source = f"{on.kind}-source"
     on.declare(source, dead_letter_exchange="", dead_letter_routing_key=on.kind)
     on.publish(key=source)
@@ -625,7 +624,7 @@ def test_it_is_done(db: None, place: tuple[str, dict[str, Any], int], kinds: tup
 def test_a_drill_kills_a_queues_leader_alone(db: None, place: tuple[str, dict[str, Any], int]) -> None:
     on = _trial("drill", *place)
     before, drill = _led(on), {"fault": "kill-leader", "vhost": VHOST, "name": on.kind}
-    if place[0] != "4.0":  # 3.10 has two nodes here
+    if place[0] != "4.2":  # 3.10 has two nodes here
         with pytest.raises(
             Refused, match="no process of its own" if place[0] == "embedded" else "no majority"
         ):

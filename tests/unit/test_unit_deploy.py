@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +11,7 @@ import pytest
 import yaml
 from django.core.management import get_commands
 
+from tests.missing import require_program
 from tests.patience import PATIENCE
 
 ROOT: Final = Path(__file__).parents[2]
@@ -79,8 +79,9 @@ def test_settings_are_known() -> None:
     assert {name for name in named if f'"{name}"' not in sources} == set()
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
+@pytest.mark.integration
 def test_units_are_valid(tmp_path: Path) -> None:
+    require_program("systemd-analyze", "systemd")
     paths = []
     for unit in UNITS:
         # The paths of this checkout: whether a program is executable is looked at, too.

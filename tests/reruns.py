@@ -1,0 +1,88 @@
+"""A pytest plugin with the rerun policy: under ``--tier integration``, a test that only timed out runs once more.
+
+pytest-rerunfailures performs the rerun. This module decides which failures qualify, because the library's own filters
+let a timeout hide an assertion that failed just before it. See docs/testing.md.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from functools import cache, partial
+from typing import Final
+
+import pytest
+
+from tests.patience import ReadinessTimeout
+from tests.tiers import INTEGRATION, selected_tier
+
+_HAS_REAL_FAILURE: Final = pytest.StashKey[bool]()
+
+
+@cache
+def _rerunnable_types() -> tuple[type[BaseException], ...]:
+    """Return the timeouts that allow a rerun.
+
+    The built-in ``TimeoutError`` is not among them: a socket read that times out may be waiting for a lost message.
+    """
+    # Imported late, so that runs without failures do not pay for it.
+    from pika.adapters.utils.connection_workflow import AMQPConnectorStackTimeout
+    from playwright.sync_api import TimeoutError as PlaywrightTimeout
+
+    return ReadinessTimeout, subprocess.TimeoutExpired, PlaywrightTimeout, AMQPConnectorStackTimeout
+
+
+def is_rerunnable(error: BaseException) -> bool:
+    """Return whether ``error`` is a rerunnable timeout that does not hide an earlier failure.
+
+    A timeout in a ``finally`` block or in ``__exit__`` replaces the exception that was propagating, so every exception
+    in the chain must be a timeout too.
+    """
+    if not isinstance(error, _rerunnable_types()):
+        return False
+    earlier = error.__context__
+    while isinstance(earlier, (*_rerunnable_types(), TimeoutError)):
+        earlier = earlier.__context__
+    return earlier is None
+
+
+def _has_only_timed_out(item: pytest.Item) -> bool:
+    return not item.stash.get(_HAS_REAL_FAILURE, False)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("flaky"):
+            raise pytest.UsageError(f"{item.nodeid}: the flaky marker bypasses the rerun policy; remove it")
+        if selected_tier(config) == INTEGRATION:
+            item.add_marker(pytest.mark.flaky(reruns=1, condition=partial(_has_only_timed_out, item)))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    """Rule out a rerun if setup, call or teardown raised anything other than a rerunnable timeout."""
+    if (
+        call.excinfo is not None
+        and item.get_closest_marker("flaky")
+        and not is_rerunnable(call.excinfo.value)
+    ):
+        item.stash[_HAS_REAL_FAILURE] = True
+
+
+@pytest.hookimpl(tryfirst=True, optionalhook=True)
+def pytest_handlecrashitem() -> bool:
+    """Keep pytest-rerunfailures from rerunning a test that crashed its worker. The first result ends this hook."""
+    return True
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Name every test that was rerun, with the timeout that caused it."""
+    stats = terminalreporter.stats
+    reruns = {report.nodeid: report for report in reversed(stats.get("rerun", []))}
+    if not reruns:
+        return
+    failed = {report.nodeid for outcome in ("failed", "error") for report in stats.get(outcome, [])}
+    terminalreporter.section("tests rerun after a timeout", yellow=True)
+    for nodeid, report in sorted(reruns.items()):
+        crash = getattr(report.longrepr, "reprcrash", None)
+        reason = crash.message.partition("\n")[0] if crash else "timeout"
+        terminalreporter.line(f"{'FAILED TWICE' if nodeid in failed else 'FLAKY'} {nodeid} - {reason:.200}")
