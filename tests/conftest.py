@@ -92,7 +92,7 @@ def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def django_db_modify_db_settings(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """Use a database file, which threads can share. This applies to all tests: a worker sets up its database once."""
+    """Use a database file, which threads can share. This is global because each worker has one database."""
     if SQLITE:
         path = tmp_path_factory.mktemp("database") / "console.sqlite3"
         shutil.copy(request.getfixturevalue("migrated"), path)

@@ -15,8 +15,8 @@ PATIENCE: Final = 240.0
 class ReadinessTimeout(Exception):
     """A process did not start or stop, or a cluster did not become ready, in time.
 
-    An integration test that fails with this exception is rerun once. Never raise it from a wait for messages, confirms
-    or message counts: there, a timeout is how a lost message shows. It is deliberately not an ``AssertionError``.
+    An integration test that fails with this exception is rerun once. Never raise it from a wait for messages,
+    confirms or message counts, where a timeout can mean a lost message.
     """
 
 

@@ -1,7 +1,7 @@
 """A pytest plugin with the rerun policy: under ``--tier integration``, a test that only timed out runs once more.
 
-pytest-rerunfailures performs the rerun. This module decides which failures qualify, because the library's own filters
-let a timeout hide an assertion that failed just before it. See docs/testing.md.
+pytest-rerunfailures performs the rerun. This module decides which failures qualify, because the library's own
+filters let a timeout hide an assertion that failed just before it. See docs/testing.md.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ def _rerunnable_types() -> tuple[type[BaseException], ...]:
 def is_rerunnable(error: BaseException) -> bool:
     """Return whether ``error`` is a rerunnable timeout that does not hide an earlier failure.
 
-    A timeout in a ``finally`` block or in ``__exit__`` replaces the exception that was propagating, so every exception
-    in the chain must be a timeout too.
+    A timeout in a ``finally`` block or in ``__exit__`` replaces the exception that was propagating, so every
+    exception in the chain must be a timeout too.
     """
     if not isinstance(error, _rerunnable_types()):
         return False
     earlier = error.__context__
-    while isinstance(earlier, (*_rerunnable_types(), TimeoutError)):
+    while earlier is not None and isinstance(earlier, (*_rerunnable_types(), TimeoutError)):
         earlier = earlier.__context__
     return earlier is None
 

@@ -32,7 +32,7 @@ finish at about the same time."""
 
 
 def selected_tier(config: pytest.Config) -> str:
-    """Return the ``--tier`` option. It defaults to all tiers if paths were given, and otherwise to the fast tier."""
+    """Return the ``--tier`` option. The default is all tiers if paths were given, otherwise the fast tier."""
     default = ALL if config.args_source is pytest.Config.ArgsSource.ARGS else FAST
     return str(config.getoption("tier") or default)
 

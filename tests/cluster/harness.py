@@ -261,21 +261,22 @@ class Cluster:
     def wait_for(self, condition: Callable[[], T | None], what: str, timeout: float = PATIENCE) -> T:
         """Poll ``condition`` and return its first true value. A ``ControlError`` counts as false.
 
-        Raise ``AssertionError`` on timeout, so the test is never rerun. Use this for every wait that involves messages.
+        Raise ``AssertionError`` on timeout, so the test is never rerun. Use this to wait for messages.
         """
         return self._poll(condition, what, timeout, AssertionError)
 
     def wait_until_ready(self, condition: Callable[[], T | None], what: str, timeout: float = PATIENCE) -> T:
         """Like ``wait_for``, for process start and elections only. Raise ``ReadinessTimeout`` on timeout.
 
-        If a node has crashed, the timeout is not caused by a slow machine, and ``AssertionError`` is raised instead.
+        Raise ``AssertionError`` instead if a node has crashed: a slow machine does not explain that.
         """
         try:
             return self._poll(condition, what, timeout, ReadinessTimeout)
         except ReadinessTimeout as error:
             expected = (None, 0, -signal.SIGKILL, -signal.SIGTERM)
             crashed = [name for name, process in self._processes.items() if process.poll() not in expected]
-            assert not crashed, f"{', '.join(crashed)} crashed; {error}"
+            if crashed:
+                raise AssertionError(f"{', '.join(crashed)} crashed; {error}") from error
             raise
 
     def _poll(

@@ -160,7 +160,8 @@ def test_other_tiers_never_rerun(project: Project, tier: str) -> None:
 
 def test_a_test_that_crashes_its_worker_is_not_rerun(project: Project) -> None:
     project.add("cluster/test_a", "import os\ndef test_crash(): os._exit(1)")
-    assert project.run("--tier", "integration", "-n", "1").parseoutcomes() == {"failed": 1}
+    outcomes = project.run("--tier", "integration", "-n", "1").parseoutcomes()
+    assert (outcomes["failed"], outcomes.get("rerun")) == (1, None)
 
 
 def test_the_flaky_marker_is_rejected(project: Project) -> None:
