@@ -11,7 +11,7 @@ WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
 help:
 	@echo "make run    set up what is missing, then run cluster, web, worker and beat; Ctrl-C stops them"
-	@echo "make nodes  run nodes without a console; with JOIN=... (from manage.py cluster invite) as another cluster's"
+	@echo "make nodes  run nodes without a console; with JOIN=... (from mqconsole cluster invite) as another cluster's"
 	@echo "make setup  only set up (a virtual environment in $(VENV))"
 	@echo "make test   linters and the fast test tier; needs no root and no system packages"
 	@echo "make test-integration  real clusters, browser, RabbitMQ; installs what it can and names what it skips"
@@ -20,17 +20,27 @@ help:
 	@echo "make bench  the throughput benchmark, compared with RabbitMQ 4.2 if that can be installed"
 	@echo "make bench-console  the cost of 10,000 queues and 200 open browsers"
 	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
+	@echo "make dist   build the sdist and the wheel into dist/"
 
 run: setup
-	@exec $(BIN)/python manage.py run
+	@exec $(BIN)/mqconsole run
 
-nodes: $(VENV)/.run-installed
-	@exec $(BIN)/python manage.py cluster run $(if $(JOIN),--join $(JOIN))
+nodes: $(VENV)/.run-installed $(BIN)/mqconsole
+	@exec $(BIN)/mqconsole cluster run $(if $(JOIN),--join $(JOIN))
 
-setup: $(VENV)/.run-installed $(ASSETS) $(WORDS)
+setup: $(VENV)/.run-installed $(BIN)/mqconsole $(ASSETS) $(WORDS)
 
-$(ASSETS): assets/package-lock.json requirements/assets.sh requirements/npm.lock | $(VENV)/.run-installed
-	@sh requirements/assets.sh $(VENV)
+# The wheel is built from the sdist, which verifies that the sdist is complete.
+.PHONY: dist
+dist: $(VENV)/.dev-installed
+	rm -rf dist
+	$(BIN)/python -m build
+
+$(BIN)/mqconsole: requirements/launcher.sh | $(VENV)/.run-installed
+	@sh requirements/launcher.sh $(VENV)
+
+$(ASSETS): assets/package-lock.json assets/fetch.py requirements/npm.lock | $(VENV)/.run-installed
+	@$(BIN)/python assets/fetch.py
 
 %.mo: %.po | $(VENV)/.run-installed
 	@$(BIN)/python -m mqconsole.translations compile

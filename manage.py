@@ -1,17 +1,15 @@
 #!/usr/bin/env python
-"""Django's command line for this project."""
+"""Django's command line for this project. The ``mqconsole`` command (mqconsole/cli.py) is the one for users."""
 
-import os
 import sys
+
+from mqconsole import cli
 
 
 def main() -> None:
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
+    cli.prepare_environment()
     if sys.argv[1:2] == ["cluster"]:
-        # The broker alone needs none of the console's apps, and loading them takes most of this command's time.
-        from brokers.management.commands.cluster import Command
-
-        Command().run_from_argv(sys.argv)
+        cli.load_command("cluster").run_from_argv(sys.argv)
     else:
         from django.core.management import execute_from_command_line
 

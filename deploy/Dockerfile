@@ -5,9 +5,8 @@ WORKDIR /opt/mqconsole
 COPY requirements/run.lock requirements/run.lock
 RUN pip install --require-hashes -r requirements/run.lock
 COPY . .
-# Chinese, and the script of the charts; without a registry of npm's packages charts stay as the server draws them.
-RUN MQ_HOME=/tmp/build python -m mqconsole.translations compile && sh requirements/assets.sh /usr/local \
-    && rm -rf /tmp/build
+# Translations, the chart library and the "mqconsole" command. Without an npm registry, charts have no zoom.
+RUN python -m mqconsole.translations compile && python assets/fetch.py && sh requirements/launcher.sh /usr/local
 RUN useradd --system --home-dir /var/lib/mqconsole mqconsole \
     && install -d -o mqconsole -g mqconsole -m 700 /var/lib/mqconsole
 USER mqconsole

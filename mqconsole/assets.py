@@ -18,24 +18,25 @@ from django.core.files.storage import FileSystemStorage
 from django.http import HttpRequest, HttpResponse
 from whitenoise.middleware import WhiteNoiseMiddleware
 
+from mqconsole import paths
+
 BUNDLE: Final = "css/console.css"
 
 
 def parts() -> list[Path]:
     """The stylesheet's parts in their order: others' first, then words, elements, components."""
-    css = settings.BASE_DIR / "static" / "css"
-    vendor = settings.BASE_DIR / "assets" / "node_modules" / "uplot" / "dist" / "uPlot.min.css"
+    css = paths.STATIC_DIR / "css"
+    vendor = paths.UPLOT_DIR / "uPlot.min.css"
     components = sorted((css / "components").glob("*.css"))
     return [*([vendor] if vendor.exists() else []), css / "tokens.css", css / "base.css", *components]
 
 
 def bundle(target: Path) -> Path:
-    """Write the stylesheet to ``target`` unless it is newer than all parts; returns ``target``."""
-    sources = parts()
-    newest = max(path.stat().st_mtime for path in [*sources, *{path.parent for path in sources}])
-    if not target.exists() or target.stat().st_mtime <= newest:
+    """Write the stylesheet to ``target`` unless it is up to date, and return ``target``."""
+    whole = "\n".join(path.read_text(encoding="utf-8") for path in parts())
+    # Compare contents, not modification times: an installer may give a new version's files an old time.
+    if not target.exists() or target.read_text(encoding="utf-8") != whole:
         target.parent.mkdir(parents=True, exist_ok=True)
-        whole = "\n".join(path.read_text(encoding="utf-8") for path in sources)
         # Under another name first: another process may read it in this very moment.
         fresh = target.with_name(f".{target.name}.{os.getpid()}")
         fresh.write_text(whole, encoding="utf-8")

@@ -1,7 +1,8 @@
-"""Settings, all of them from the environment (docs: install), with defaults that work on one machine."""
+"""Settings, all of them from the environment (docs/configuration.md), with defaults that work on one machine."""
 
 from __future__ import annotations
 
+import logging
 import os
 from datetime import timedelta
 from pathlib import Path
@@ -10,11 +11,12 @@ from typing import Any
 import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
 
-from mqconsole import environment
+from mqconsole import environment, paths
 
-BASE_DIR = Path(__file__).resolve().parent.parent
-MQ_HOME = Path(os.environ.get("MQ_HOME") or BASE_DIR / "var").expanduser().resolve()
-MQ_HOME.mkdir(parents=True, exist_ok=True)
+BASE_DIR = paths.SOURCE_ROOT
+IS_CHECKOUT = paths.IS_CHECKOUT
+RUNBOOKS_DIR = paths.RUNBOOKS_DIR
+MQ_HOME = paths.data_dir()
 
 MQ_AMQP_PORT = environment.number("MQ_AMQP_PORT", 5672, 1, 65535)
 MQ_HTTP_PORT = environment.number("MQ_HTTP_PORT", 8000, 1, 65535)
@@ -23,7 +25,13 @@ MQ_BACKUPS = os.environ.get("MQ_BACKUPS") or str(MQ_HOME / "backups")
 MQ_HTTPS = environment.flag("MQ_HTTPS")
 
 DEBUG = environment.flag("MQ_DEBUG")
-SECRET_KEY = environment.kept_secret("MQ_SECRET_KEY", MQ_HOME / "secret-key")
+try:
+    MQ_HOME.mkdir(mode=0o700, parents=True, exist_ok=True)
+    SECRET_KEY = environment.kept_secret("MQ_SECRET_KEY", MQ_HOME / "secret-key")
+except OSError as error:
+    raise ImproperlyConfigured(
+        f"Cannot use the data directory {MQ_HOME}: {error.strerror}. Set MQ_HOME to a writable directory."
+    ) from error
 
 ALLOWED_HOSTS = environment.words("MQ_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]")
 if "*" in ALLOWED_HOSTS:
@@ -48,6 +56,7 @@ MQ_HEARTBEAT_URL = os.environ.get("MQ_HEARTBEAT_URL", "").strip()
 MQ_PROOF_SECONDS = environment.number("MQ_PROOF_SECONDS", 300, 10, 3600)
 
 INSTALLED_APPS = [
+    "mqconsole",
     "mqconsole.people",
     "mqconsole.audit",
     "mqconsole.telemetry",
@@ -97,7 +106,7 @@ TEMPLATES = [
     {
         "BACKEND": "mqconsole.frame.templates.Templates",
         "NAME": "django",
-        "DIRS": [BASE_DIR / "templates"],
+        "DIRS": [paths.TEMPLATES_DIR],
         "APP_DIRS": True,
         "OPTIONS": {
             "context_processors": [
@@ -121,13 +130,20 @@ TEMPLATES = [
 
 # --- data ---------------------------------------------------------------------------------------------
 
-_database: dict[str, Any] = dict(
-    dj_database_url.parse(
-        os.environ.get("DATABASE_URL") or f"sqlite:///{MQ_HOME / 'console.sqlite3'}",
-        # Under ASGI each request has a thread of its own: a connection kept for the thread would only leak.
-        conn_max_age=0,
+try:
+    _database: dict[str, Any] = dict(
+        dj_database_url.parse(
+            os.environ.get("DATABASE_URL") or f"sqlite:///{MQ_HOME / 'console.sqlite3'}",
+            # Under ASGI each request has a thread of its own: a connection kept for the thread would only leak.
+            conn_max_age=0,
+        )
     )
-)
+except ValueError as error:
+    # The message leaves out the value, which may contain a password.
+    raise ImproperlyConfigured(
+        "DATABASE_URL is not a valid database URL. Write it as postgres://user:password@host/database, "
+        "with special characters percent-encoded."
+    ) from error
 if _database["ENGINE"] == "django.db.backends.sqlite3":
     # Several processes write (web, worker, beat): readers must not block, writers wait their turn, and a
     # transaction that will write takes the lock when it begins, not in its middle where it could only fail.
@@ -263,20 +279,19 @@ LANGUAGE_CODE = "en"
 LANGUAGES = [("en", "English"), ("zh-hans", "简体中文")]
 LANGUAGE_COOKIE_NAME = "language"
 LANGUAGE_COOKIE_SAMESITE = "Lax"
-LOCALE_PATHS = [BASE_DIR / "locale"]
+LOCALE_PATHS = [paths.LOCALE_DIR]
 TIME_ZONE = "UTC"
 
 STATIC_URL = "static/"
-STATICFILES_DIRS: list[Path | tuple[str, Path]] = [BASE_DIR / "static"]
+STATICFILES_DIRS: list[Path | tuple[str, Path]] = [paths.STATIC_DIR]
 STATICFILES_FINDERS = [
     "mqconsole.assets.BundleFinder",
     "django.contrib.staticfiles.finders.FileSystemFinder",
     "django.contrib.staticfiles.finders.AppDirectoriesFinder",
 ]
-_UPLOT = BASE_DIR / "assets" / "node_modules" / "uplot" / "dist"
-HAS_UPLOT = _UPLOT.is_dir()
+HAS_UPLOT = paths.UPLOT_DIR.is_dir()
 if HAS_UPLOT:  # where it could not be fetched, charts stay as the server draws them
-    STATICFILES_DIRS.append(("uplot", _UPLOT))
+    STATICFILES_DIRS.append(("uplot", paths.UPLOT_DIR))
 STATIC_ROOT = os.environ.get("MQ_STATIC_ROOT") or None  # for a web server that serves them; see collectstatic
 WHITENOISE_USE_FINDERS = True  # nothing to collect before the first start
 WHITENOISE_ALLOW_ALL_ORIGINS = False
@@ -346,6 +361,9 @@ SERVER_EMAIL = DEFAULT_FROM_EMAIL
 # --- logs ---------------------------------------------------------------------------------------------
 
 MQ_LOG_FORMAT = environment.choice("MQ_LOG_FORMAT", "line", ("line", "json"))
+_log_level = environment.choice(
+    "MQ_LOG_LEVEL", "info", [name.lower() for name in logging.getLevelNamesMapping()]
+)
 
 LOGGING = {
     "version": 1,
@@ -359,7 +377,7 @@ LOGGING = {
         "json": {"()": "mqconsole.telemetry.logs.JsonFormatter"},
     },
     "handlers": {"console": {"class": "logging.StreamHandler", "formatter": MQ_LOG_FORMAT}},
-    "root": {"handlers": ["console"], "level": os.environ.get("MQ_LOG_LEVEL", "INFO").upper()},
+    "root": {"handlers": ["console"], "level": _log_level.upper()},
     "loggers": {
         "django.channels.server": {"level": "WARNING"},
         # Two lines for each periodic check would bury everything else. What fails is still told.

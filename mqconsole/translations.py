@@ -16,7 +16,6 @@ from babel.messages.catalog import Catalog
 from babel.messages.extract import extract
 from babel.messages.mofile import write_mo
 from babel.messages.pofile import read_po, write_po
-from django.utils.translation.template import templatize
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 PACKAGES: Final = ("brokers", "monitoring", "mqconsole")
@@ -101,6 +100,9 @@ def missing(language: str) -> list[str]:
 
 
 def _texts() -> Iterator[tuple[str, str]]:
+    # The package build compiles the catalogs in an environment without Django.
+    from django.utils.translation.template import templatize
+
     for package in PACKAGES:
         for path in sorted((ROOT / package).rglob("*.py")):
             if "engine" not in path.parts and "migrations" not in path.parts:

@@ -1,4 +1,4 @@
-"""Where backups lie: a folder, or whatever else fsspec knows (``s3://bucket/folder`` needs ``mqconsole[s3]``, see
+"""Where backups lie: a folder, or whatever else fsspec knows (``s3://bucket/folder`` needs the ``s3`` extra, see
 ``remote``).
 
 Names are made by this program and never taken from an archive, so nothing leaves the store's root.

@@ -5,6 +5,9 @@
 
 from pathlib import Path
 
+RELEASE = "0.1.0"
+"""The only place that defines the version. The package build reads it from here."""
+
 
 def _commit(git: Path) -> str:
     """The first digits of the commit that is checked out; empty where git knows of none."""
@@ -22,6 +25,12 @@ def _commit(git: Path) -> str:
     return head[:7]
 
 
-_found = _commit(Path(__file__).parents[2] / ".git")
-__version__ = "0.1.0" + (f"+{_found}" if _found else "")
+def _version(root: Path) -> str:
+    """Return the release, followed by the commit if ``root`` is a Git checkout of this project."""
+    # "pip install --target" can put the packages at the top level of an unrelated repository.
+    commit = _commit(root / ".git") if (root / "requirements" / "run.lock").is_file() else ""
+    return f"{RELEASE}+{commit}" if commit else RELEASE
+
+
+__version__ = _version(Path(__file__).parents[2])
 """The release and, as operators may run what lies between two releases, the commit."""

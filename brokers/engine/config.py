@@ -1,7 +1,7 @@
 """Who belongs to a cluster and where it listens: ``MQ_HOME/cluster/cluster.json`` and the cluster's secret.
 
 The file is where a machine's nodes find each other, and those of other machines, when they start. What it says of
-this machine's nodes is written by whoever starts the cluster (``manage.py run``, ``manage.py cluster start``), adds
+this machine's nodes is written by whoever starts the cluster (``mqconsole run``, ``mqconsole cluster start``), adds
 nodes or removes them. What it says of other machines' follows the cluster's replicated metadata (``follow``).
 """
 
@@ -112,7 +112,7 @@ class ClusterConfig:
     host: str = LOOPBACK
     """The address by which the cluster knows this machine: its nodes run here."""
     lost: Mapping[str, int] = field(default_factory=dict, hash=False)
-    """Ids by name of the nodes that were given up (``manage.py cluster recover``), whatever the metadata says."""
+    """Ids by name of the nodes that were given up (``mqconsole cluster recover``), whatever the metadata says."""
 
     @property
     def here(self) -> tuple[NodeConfig, ...]:

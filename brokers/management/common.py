@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import threading
 import time
@@ -30,9 +31,9 @@ class ClusterCommand(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
-            "--cluster", default="local", metavar="SLUG", help="the cluster's short name (local)"
+            "--cluster", default="local", metavar="SLUG", help="short name of the cluster (default: local)"
         )
-        parser.add_argument("--json", action="store_true", help="the result for programs")
+        parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
     def handle(self, *args: Any, **options: Any) -> None:
         slug = options["cluster"]
@@ -76,11 +77,13 @@ class QueueCommand(ClusterCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
-        parser.add_argument("--vhost", default="/")
-        parser.add_argument("--search", default="", metavar="TEXT", help="only messages that say this")
-        parser.add_argument("--rate", type=int, metavar="N", help="at most N messages a second")
-        parser.add_argument("--dry-run", action="store_true", help="only say what would be done")
-        parser.add_argument("--reason", default="", help="kept with the operation")
+        parser.add_argument("--vhost", default="/", help="virtual host (default: /)")
+        parser.add_argument(
+            "--search", default="", metavar="TEXT", help="only messages that contain this text"
+        )
+        parser.add_argument("--rate", type=int, metavar="N", help="max messages per second")
+        parser.add_argument("--dry-run", action="store_true", help="show the plan without running it")
+        parser.add_argument("--reason", default="", help="reason to record in the audit log")
 
     @staticmethod
     def chosen(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -159,11 +162,16 @@ def moment(text: str) -> float:
     return (at if at.tzinfo is not None else at.replace(tzinfo=UTC)).timestamp()
 
 
+def store_location(text: str) -> str:
+    """Return a URL unchanged and a path as an absolute path, because other processes read it later."""
+    return os.path.abspath(os.path.expanduser(text)) if text and "://" not in text else text
+
+
 def add_queues(parser: ArgumentParser, actions: str = "") -> None:
     """Options for what ``selected`` takes; ``actions`` are those of the command that look at them."""
-    delayed = "what waits in this delayed exchange (and what --queue names)"
+    delayed = "the messages in this delayed exchange, in addition to any --queue"
     for option, name, what in (("--queue", "NAME", "this queue"), ("--delayed", "EXCHANGE", delayed)):
-        text = f"{actions}only {what}; may be given again"
+        text = f"{actions}only {what} (repeatable)"
         parser.add_argument(option, action="append", nargs=2, metavar=("VHOST", name), help=text)
 
 

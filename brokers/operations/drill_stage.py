@@ -184,7 +184,7 @@ def warnings(snapshot: Change, target: DrillTarget) -> Iterator[str]:
             len(held),
         ) % {"count": f"{len(held):,}", "example": queue_name(*held[0].key)}
     if target.fault == "kill":
-        yield _("A node that is killed comes back only where something restarts it, as make run does.")
+        yield _("A node that is killed comes back only where something restarts it, as mqconsole run does.")
     if down := [node.name for node in snapshot.nodes if not node.running]:
         yield _("Down already: %s.") % ", ".join(down)
 

@@ -12,6 +12,7 @@ from brokers.adapters.nodes import Nodes
 from brokers.operations.base import Job, LongKind, Plan, Step, refuse
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import example, in_memory_of, memory_warning, some, without_majority
+from brokers.shared.installation import format_upgrade_command
 from brokers.shared.naming import is_own
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
@@ -103,7 +104,7 @@ def versions(nodes: Iterable[Node]) -> dict[str, list[str]]:
 def _refusal(snapshot: Change, found: Mapping[str, list[str]], version: str) -> str:
     if len({node.machine for node in snapshot.nodes}) == 1:
         return _(
-            "All nodes are on one machine. Stop mqconsole, replace the code, and start it again with: make run"
+            "All nodes are on one machine. Stop mqconsole, replace the code, and start it again with: mqconsole run"
         )
     if away := _away(snapshot):
         return away
@@ -196,13 +197,11 @@ def _emptied(control: Nodes, snapshot: Change, machine: Machine) -> str:
 
 def _asked(machine: Machine, version: str) -> str:
     """What the operator is to do now."""
-    _release, _plus, commit = version.partition("+")
-    code = f"git fetch && git reset --keep {commit}" if commit else "git pull"
     text = _("On %(machine)s, stop mqconsole and start it again with %(version)s, such as by:") % {
         "machine": machine["address"],
         "version": version or _("the new code"),
     }
-    return text + f"\n{code} && {machine['start']}"
+    return f"{text}\n{format_upgrade_command(version, machine['start'])}"
 
 
 def _bring_back(control: Nodes, machine: Machine) -> None:

@@ -83,7 +83,7 @@ def stop_in_background(home: Path) -> bool:
         return _stop_leftovers(home)
     if holder.command != "cluster":
         raise HomeError(
-            f"{home} is run by process {holder.pid} (manage.py {holder.command}); stop it with Ctrl-C where "
+            f"{home} is run by process {holder.pid} (mqconsole {holder.command}); stop it with Ctrl-C where "
             f"it runs, or: kill {holder.pid}"
         )
     for seconds in (NODE_GRACE + 5.0, 10.0):

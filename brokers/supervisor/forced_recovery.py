@@ -1,4 +1,4 @@
-"""``manage.py cluster recover``: go on from the replicas that are left when a majority is lost for good.
+"""``mqconsole cluster recover``: go on from the replicas that are left when a majority is lost for good.
 
 It needs no console, no database and no leader. Each step may be done twice, so what was cut short is run again.
 
@@ -55,7 +55,7 @@ def recoveries(home: Path) -> list[dict[str, Any]]:
 
 
 def invitations(home: Path) -> list[dict[str, Any]]:
-    """The reports of ``manage.py cluster invite`` that this machine keeps."""
+    """The reports of ``mqconsole cluster invite`` that this machine keeps."""
     return _reports(home, INVITATIONS)
 
 
@@ -94,7 +94,7 @@ def recover(home: Path, lost: Sequence[str], confirmed: bool, say: Callable[[str
     finally:
         lock.release()
     if confirmed:
-        say("First start this machine again, with make run or make nodes.")
+        say("First start this machine again, with 'mqconsole run' or 'mqconsole cluster run'.")
 
 
 class ForcedRecovery:
@@ -156,7 +156,7 @@ class ForcedRecovery:
         for name in self._left.values():
             if name not in self.here and not await self._runs(name):  # those here may just start
                 raise NotRecovered(
-                    f"{name} is not named as lost, and does not answer. Start it (make nodes on its machine), or "
+                    f"{name} is not named as lost, and does not answer. Start it (mqconsole cluster run on its machine), or "
                     f"name it with --lost if its disk is gone"
                 )
         for name, stamps in (await self._until("read its log", method="verify_log")).items():

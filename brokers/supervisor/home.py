@@ -111,12 +111,12 @@ def _in_use(home: Path) -> str:
     holder = HomeLock.holder(home) or Holder(0, "unknown")
     in_front = f"stop it with Ctrl-C where it runs, or: kill {holder.pid}"
     how = {
-        "cluster": f"stop it with: python manage.py cluster stop --data {home}",
+        "cluster": f"stop it with: mqconsole cluster stop --data {home}",
         "cluster run": in_front,
         "run": in_front,
     }.get(holder.command, "wait for it")
     return (
-        f"{home} is in use by process {holder.pid} (manage.py {holder.command}); {how}. "
+        f"{home} is in use by process {holder.pid} (mqconsole {holder.command}); {how}. "
         f"A second one beside it needs its own MQ_HOME, MQ_AMQP_PORT and MQ_HTTP_PORT"
     )
 

@@ -1,6 +1,6 @@
 """``python -m brokers.supervisor.keeper``: keeps a cluster's nodes running, in the background.
 
-Started by ``manage.py cluster start``, which hands over the lock of MQ_HOME as an open file. Needs no Django
+Started by ``mqconsole cluster start``, which hands over the lock of MQ_HOME as an open file. Needs no Django
 settings and no database. Exits 0 after a clean stop, 1 when no quorum came up (said in its log).
 """
 
@@ -52,7 +52,7 @@ def join(home: Path, invitation: str, host: str | None = None, amqp_port: int | 
     found = _INVITATION.fullmatch(invitation.strip())
     if found is None:
         raise ConfigError(
-            f"{invitation!r} is no invitation; on a machine of the cluster run: python manage.py cluster invite"
+            f"{invitation!r} is no invitation; on a machine of the cluster run: mqconsole cluster invite"
         )
     if ClusterConfig.path(home).exists():
         raise ConfigError(f"{home} belongs to a cluster already; choose another MQ_HOME for this one")

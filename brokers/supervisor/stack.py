@@ -1,4 +1,4 @@
-"""``manage.py run``: the whole stack of one machine, from nothing to a page in the browser, and back."""
+"""``mqconsole run``: the whole stack of one machine, from nothing to a page in the browser, and back."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ class _Stack:
                 continue  # no majority is in reach, so nobody can have taken over from here
 
     def _manage(self, command: str, *args: str) -> Program:
-        return Program(command, python("manage.py", command, *args), self._env)
+        return Program(command, python("-m", "mqconsole", command, *args), self._env)
 
     async def _start_console(self) -> None:
         host, port = self._options.http_host, self._options.http_port
@@ -184,9 +184,11 @@ class _Stack:
                 self._env,
             )
         )
-        await self._supervisor.start(Program("archiver", python("manage.py", "archive", "run"), self._env))
-        await self._supervisor.start(Program("collector", python("manage.py", "collect"), self._env))
-        await self._supervisor.start(Program("watcher", python("manage.py", "watch"), self._env))
+        await self._supervisor.start(
+            Program("archiver", python("-m", "mqconsole", "archive", "run"), self._env)
+        )
+        await self._supervisor.start(Program("collector", python("-m", "mqconsole", "collect"), self._env))
+        await self._supervisor.start(Program("watcher", python("-m", "mqconsole", "watch"), self._env))
         loop = asyncio.get_running_loop()
         deadline = loop.time() + WEB_TIMEOUT
         while not await _answers_http(host, port):
@@ -218,7 +220,7 @@ class _Stack:
         if created:
             return f"{kept.read_text(encoding='utf-8').strip()}  (generated; kept in {kept})"
         if not kept.exists():
-            return f"as before; if it is forgotten: manage.py changepassword {ADMIN}"
+            return f"as before; if it is forgotten: mqconsole changepassword {ADMIN}"
         return f"the one in {kept}, unless it has been changed since"
 
 

@@ -22,6 +22,7 @@ from brokers.operations.maintenance import BringBack, DrainNode, KillNode, Resta
 from brokers.operations.membership import AddNode, OneNodeAMachine, RemoveNode, SpreadReplicas
 from brokers.operations.upgrade import Upgrade, versions
 from brokers.shared import naming
+from brokers.shared.installation import format_join_command
 from brokers.signals import acted
 from brokers.views.act import ActView, Unasked
 from brokers.views.base import ClusterView
@@ -293,7 +294,7 @@ class InviteView(ClusterView):
         except ClusterError as error:
             return self._show(request, trouble=str(error), status=409)
         acted.send(type(self), kind="machines.invited", subject=self.cluster.name, cluster=self.cluster.slug)
-        return self._show(request, invitation=invitation)
+        return self._show(request, invitation=invitation, join_command=format_join_command(invitation))
 
     def _show(self, request: HttpRequest, status: int = 200, **more: str) -> HttpResponse:
         context = {"title": _("Add a machine"), "active_section": "nodes", **more}

@@ -24,7 +24,7 @@ from markdown import Markdown
 from brokers.models import Cluster
 from monitoring.models import Rule
 
-FOLDER: Final[Path] = settings.BASE_DIR / "docs" / "runbooks"
+FOLDER: Final[Path] = settings.RUNBOOKS_DIR
 ENGLISH: Final = "en"
 _SLUG: Final = re.compile(r"[a-z0-9-]{1,50}")
 _HEADING: Final = re.compile(r"<(/?)h([1-4])>")

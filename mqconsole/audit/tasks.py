@@ -27,7 +27,7 @@ def export_audit_head() -> None:
 def _enter_reports() -> None:
     """Of commands that work where the console's database is out of reach, or lost."""
     for report in invitations(settings.MQ_HOME):
-        _enter(INVITED, "manage.py cluster invite", report)
+        _enter(INVITED, "mqconsole cluster invite", report)
     for report in recoveries(settings.MQ_HOME):
         _enter(GIVEN_UP, ", ".join(report["lost"]), report, missing=" ".join(report["missing"][:LINES]))
 

@@ -50,7 +50,7 @@ def start() -> None:
             raise
         raise ImproperlyConfigured(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, and OpenTelemetry is not installed ({error}). "
-            "Install mqconsole[otel], or unset it."
+            "Install the 'otel' extra (in the source directory: pip install '.[otel]'), or unset the variable."
         ) from error
     _traces = Traces()
     trace_context.trace_with(_traces.span)

@@ -39,7 +39,7 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
 
         beside = Run(home, amqp, http)
         assert beside.process.wait(PATIENCE) == 1
-        assert f"in use by process {first.process.pid} (manage.py run)" in beside.printed.read_text()
+        assert f"in use by process {first.process.pid} (mqconsole run)" in beside.printed.read_text()
 
         code, text = first.interrupt()
         assert (code, text.strip().splitlines()[-1]) == (0, "stopped")

@@ -266,7 +266,7 @@ def test_page_plans_and_figures_count_zones_and_replicas_are_spread_over_them(
 
 
 def test_an_upgrade_leads_from_machine_to_machine(row: Cluster, fake: FakeCluster) -> None:
-    assert "start it again with: make run" in plan("upgrade", row).refusal
+    assert "start it again with: mqconsole run" in plan("upgrade", row).refusal
     machines = [node(number, amqp=f"10.0.0.{number}:5672", version="1") for number in (1, 2, 3)]
     fake.put(*machines)
     fake.node_control().processes["node1"] = Process("node1", 1001, 60.0)

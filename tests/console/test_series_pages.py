@@ -135,7 +135,7 @@ def test_explore_teaches_and_tells_what_it_did_not_find(
 ) -> None:
     text = viewer.get(local("explore"), {"kind": "queue", "add": "nothing"}).content.decode()
     assert "Nothing is called nothing" in text
-    assert "manage.py collect" in text
+    assert "mqconsole collect" in text
     assert viewer.get(local("explore"), {"kind": "<script>", "compare": "<script>"}).status_code == 200
 
 

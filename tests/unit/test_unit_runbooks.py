@@ -21,7 +21,7 @@ TEXTS = {path.stem: path.read_text(encoding="utf-8") for path in runbooks.FOLDER
 SECTIONS = (
     "What it means", "First look", "Likely causes", "What to do", "How to tell that it is over", "Tuning the rule",
 )  # fmt: skip
-COMMAND = re.compile(r"`python manage\.py ([^`]+)`")
+COMMAND = re.compile(r"`mqconsole ([^`]+)`")
 UNIT = re.compile(r"\bmqconsole-[a-z]+(?:@)?\b")
 TARGET = re.compile(r"`make ([a-z]+)`")
 LINK = re.compile(r"\]\(([^)]+)\)")
@@ -92,7 +92,7 @@ def test_commands_are_there_with_their_options(slug: str) -> None:
         assert name in known, f"there is no command {name}"
         app = known[name]
         command = load_command_class(app, name) if isinstance(app, str) else app
-        parser = command.create_parser("manage.py", name)
+        parser = command.create_parser("mqconsole", name)
         options = {option for action in parser._actions for option in action.option_strings}
         for word in words:
             if word.startswith("--"):

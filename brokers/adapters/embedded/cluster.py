@@ -151,9 +151,7 @@ class EmbeddedCluster(Cluster):
         try:
             return ClusterConfig.load(self._home)
         except ConfigError as error:
-            raise ClusterUnavailable(
-                _("%s. Start it with: python manage.py cluster start") % error
-            ) from error
+            raise ClusterUnavailable(_("%s. Start it with: mqconsole cluster start") % error) from error
 
     def clients(self) -> Clients:
         return EmbeddedClients(self._call)

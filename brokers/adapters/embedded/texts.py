@@ -26,7 +26,7 @@ _TEXTS = (
     gettext_noop("the cluster takes no messages: %(why)s"),
     gettext_noop(
         "the nodes listen on this machine alone; start it anew with MQ_HOST set to its address in the network "
-        "(MQ_HOST=10.0.0.1 make run), then other machines can join"
+        "(MQ_HOST=10.0.0.1 mqconsole run), then other machines can join"
     ),
     # Why messages stay in their queue when they are redriven or discarded.
     gettext_noop("held by consumers"),

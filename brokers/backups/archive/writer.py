@@ -121,7 +121,7 @@ class Archiver:
         read = {group: track.end for group, track in tracks.items()}
         declared = self._declared or self._declare()
         topology, counted = self._reader.heads(declared.nodes, read)
-        if topology != declared.index:  # lower after ``manage.py cluster recover``
+        if topology != declared.index:  # lower after ``mqconsole cluster recover``
             declared = self._declare()
         ledger = self._ledger or self._found(declared)
         heads = self._reader.heads(declared.nodes, read)[1]

@@ -166,7 +166,7 @@ class ForcedRecoveryApi(Api):
         node, multi = self._node, self._node.replication.multi
         group, term = number(params, "group", low=0), number(params, "term", low=0)
         if not node.config.lost:
-            raise conflict("no node was given up: run manage.py cluster recover")
+            raise conflict("no node was given up: run mqconsole cluster recover")
         info = self._state.by_group.get(group)
         if info is None and group != METADATA_GROUP:
             return {}  # deleted meanwhile

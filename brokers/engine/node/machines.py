@@ -159,7 +159,7 @@ class Machines(Api):
         if self._node.links is None:
             raise conflict(
                 "the nodes listen on this machine alone; start it anew with MQ_HOST set to its address in the "
-                "network (MQ_HOST=10.0.0.1 make run), then other machines can join"
+                "network (MQ_HOST=10.0.0.1 mqconsole run), then other machines can join"
             )
         if "report" in params:
             await self._node.calls.ask_all("note_invitation", params)
@@ -385,7 +385,7 @@ class Machines(Api):
             raise conflict(
                 f"{who} has replicas that these queues can't do without: {', '.join(alone[:5])}"
                 f"{', ...' if alone[5:] else ''}; start it with its disks, and all other nodes, or, if the disks "
-                f"are lost, run manage.py cluster recover on a machine that is left; then try again"
+                f"are lost, run mqconsole cluster recover on a machine that is left; then try again"
             )
 
     async def _reach(self, host: str, port: int) -> None:

@@ -222,7 +222,7 @@ class Node:
             await self._applied(commands.add_node(self.me.name, addresses, self.me.id))
         lost = set(self.config.lost.values())
         if lost & nodes.keys():
-            _log.warning("no client is served until 'manage.py cluster recover' has come to its end")
+            _log.warning("no client is served until 'mqconsole cluster recover' has come to its end")
         while lost & nodes.keys():  # a new queue would get replicas on them
             await asyncio.sleep(TICK)
             nodes = self.service.metadata.state.nodes

@@ -1,4 +1,4 @@
-"""``manage.py archive run|on|off|status|recover|verify``: the continuous copy of a cluster's logs."""
+"""``mqconsole archive run|on|off|status|recover|verify``: the continuous copy of a cluster's logs."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from brokers.management.common import (
     finish,
     moment,
     report,
+    store_location,
     until_stopped,
 )
 from brokers.models import Archive, Backup, Cluster, Operation
@@ -31,26 +32,40 @@ from brokers.templatetags.mq import size
 
 
 class Command(ClusterCommand):
-    """Exits 1 when what was asked for was not done."""
+    """Manage the continuous archive of a cluster, which allows point-in-time restore."""
 
     help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
-        parser.add_argument("action", choices=["run", "on", "off", "status", "recover", "verify"])
         parser.add_argument(
-            "--store", default="", help="on: where to (an address; default: where backups are)"
-        )
-        parser.add_argument("--no-encryption", action="store_true", help="on: not even with a MQ_BACKUP_KEY")
-        parser.add_argument(
-            "--base-hours", type=int, default=6, help="on: hours between bases of busy queues"
-        )
-        parser.add_argument("--keep-days", type=int, default=7, help="on: how far back the archive reaches")
-        parser.add_argument(
-            "--new", action="store_true", help="on: begin a new archive, not the last one again"
+            "action",
+            choices=["run", "on", "off", "status", "recover", "verify"],
+            help="run: run the archiver process; on, off: enable or disable archiving; status: show the "
+            "recovery point; recover: create a backup of a point in time; verify: test that a point in "
+            "time can be restored",
         )
         parser.add_argument(
-            "--at", type=moment, help="recover, verify: the moment, as 2026-11-24T17:15:00 (UTC)"
+            "--store",
+            type=store_location,
+            default="",
+            help="on: directory or URL of the archive (default: MQ_BACKUPS)",
+        )
+        parser.add_argument(
+            "--no-encryption", action="store_true", help="on: do not encrypt, even if MQ_BACKUP_KEY is set"
+        )
+        parser.add_argument(
+            "--base-hours",
+            type=int,
+            default=6,
+            help="on: hours between base snapshots of busy queues (default: 6)",
+        )
+        parser.add_argument("--keep-days", type=int, default=7, help="on: retention in days (default: 7)")
+        parser.add_argument(
+            "--new", action="store_true", help="on: start a new archive instead of resuming the last one"
+        )
+        parser.add_argument(
+            "--at", type=moment, help="recover, verify: point in time, such as 2026-11-24T17:15:00 (UTC)"
         )
         add_queues(parser, "recover, verify: ")
 
@@ -92,7 +107,7 @@ class Command(ClusterCommand):
     def _archive(self, cluster: Cluster) -> Archive:
         found = cluster.archives.first()
         if found is None:
-            raise CommandError(f"{cluster} has no archive; begin one: manage.py archive on")
+            raise CommandError(f"{cluster} has no archive; begin one: mqconsole archive on")
         return found
 
     def _recover(self, cluster: Cluster, options: dict[str, Any]) -> Operation:

@@ -1,4 +1,4 @@
-"""``manage.py backup create|list|verify|delete|found|adopt|schedule|definitions``: for cron and scripts."""
+"""``mqconsole backup create|list|verify|delete|found|adopt|schedule|definitions``: for cron and scripts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from brokers.operations.verify import Verify
 
 
 class Command(ClusterCommand):
-    """Exits 1 when what was asked for was not done."""
+    """Create and manage backups, which are stored in MQ_BACKUPS."""
 
     help = __doc__
 
@@ -35,24 +35,34 @@ class Command(ClusterCommand):
         parser.add_argument(
             "action",
             choices=["create", "list", "verify", "delete", "found", "adopt", "schedule", "definitions"],
+            help="create, list, delete: manage backups; verify: restore a backup into a temporary cluster "
+            "and compare it; found: list stored backups that this console does not know; adopt: "
+            "register those backups; schedule: show or change the schedule; definitions: export "
+            "definitions as JSON, or import a file as a backup",
         )
         parser.add_argument(
-            "name", nargs="?", help="which backup (verify, delete, adopt), or file (definitions)"
+            "name",
+            nargs="?",
+            help="name of the backup (verify, delete, adopt), or file to import (definitions)",
         )
         add_queues(parser)
-        parser.add_argument("--no-messages", action="store_true", help="create: only the definitions")
-        parser.add_argument("--force", action="store_true", help="delete: even the last one that was proven")
-        group = parser.add_argument_group("schedule", "what is not given stays as it is")
-        group.add_argument(
-            "--on", dest="enabled", action="store_true", default=None, help="back up by itself"
+        parser.add_argument("--no-messages", action="store_true", help="create: back up only the definitions")
+        parser.add_argument(
+            "--force", action="store_true", help="delete: allow deleting the last verified backup"
         )
-        group.add_argument("--off", dest="enabled", action="store_false", help="back up by itself no more")
+        group = parser.add_argument_group("schedule", "Options that you omit keep their current values.")
         group.add_argument(
-            "--next", type=moment, help="when the next one begins, as 2026-11-24T03:00:00 (UTC)"
+            "--on", dest="enabled", action="store_true", default=None, help="enable scheduled backups"
+        )
+        group.add_argument("--off", dest="enabled", action="store_false", help="disable scheduled backups")
+        group.add_argument(
+            "--next", type=moment, help="time of the next backup, such as 2026-11-24T03:00:00 (UTC)"
         )
         for name, (_what, least, most) in NUMBERS.items():
             what = (
-                "minutes from one to the next" if name == "every" else f"how many to {name.replace('_', ' ')}"
+                "minutes between backups"
+                if name == "every"
+                else f"{name.removeprefix('keep_')} backups to retain"
             )
             option = f"--{name.replace('_', '-')}"
             group.add_argument(option, type=int, metavar="N", help=f"{what}, {least} to {most}")
@@ -87,7 +97,7 @@ class Command(ClusterCommand):
     def _backup(self, cluster: Cluster, name: str | None) -> Backup:
         found = cluster.backups.filter(name=name).first()
         if found is None:
-            raise CommandError(f"there is no backup {name!r}; see: manage.py backup list")
+            raise CommandError(f"there is no backup {name!r}; see: mqconsole backup list")
         return found
 
     def _list(self, cluster: Cluster, as_json: bool) -> None:
@@ -121,7 +131,7 @@ class Command(ClusterCommand):
             else:
                 names.append(one.name)
         if not names:
-            raise CommandError(f"there is no backup to adopt in {Store().url}; see: manage.py backup found")
+            raise CommandError(f"there is no backup to adopt in {Store().url}; see: mqconsole backup found")
         made = do(AdoptBackups(), cluster, {"backups": names})
         self.stdout.write(json.dumps(made.result) if as_json else made.step)
 
@@ -166,6 +176,6 @@ def _schedule(cluster: Cluster, options: Mapping[str, Any]) -> str:
     if options["json"]:
         return json.dumps(values)
     if not values["enabled"]:
-        return f"{cluster} is not backed up by itself; switch it on: manage.py backup schedule --on"
+        return f"{cluster} is not backed up by itself; switch it on: mqconsole backup schedule --on"
     kept = ", ".join(f"{values[name]} {name.removeprefix('keep_')}" for name in NUMBERS if name != "every")
     return f"every {values['every']} minutes, the next at {values['due']}; kept: {kept}"

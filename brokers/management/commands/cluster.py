@@ -1,4 +1,4 @@
-"""``manage.py cluster start|stop|status|run|invite|recover``: the broker alone, in the background or not."""
+"""``mqconsole cluster start|stop|status|run|invite|recover``: the broker alone, in the background or not."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from django.core.management.base import BaseCommand, CommandError
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
+from brokers.shared.installation import format_join_command
 from brokers.supervisor.background import start_in_background, stop_in_background
 from brokers.supervisor.forced_recovery import NotRecovered, new_report, recover
 from brokers.supervisor.home import HomeError
@@ -25,35 +26,48 @@ NOT_RUNNING = 3
 
 
 class Command(BaseCommand):
-    """Starts, stops and shows the broker alone, without the console and without a database."""
+    """Manage the broker on this machine, without the console and without a database."""
 
     help = __doc__
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Options that are the same for all actions, so that they can be given in any order."""
-        parser.add_argument("action", choices=["start", "stop", "status", "run", "invite", "recover"])
-        parser.add_argument("--nodes", type=int, help="number of nodes (MQ_NODES; 3 for a new cluster)")
-        parser.add_argument("--data", type=Path, metavar="DIR", help="where the data lives (MQ_HOME)")
         parser.add_argument(
-            "--amqp-port", type=int, metavar="P", help="node i listens on P + i (MQ_AMQP_PORT; 5672)"
+            "action",
+            choices=["start", "stop", "status", "run", "invite", "recover"],
+            help="start: start in the background and wait for a quorum; stop: stop the background nodes; "
+            "status: show nodes and queues; run: run in the foreground; invite: print the command that "
+            "adds another machine; recover: resume after the permanent loss of a majority",
+        )
+        parser.add_argument(
+            "--nodes", type=int, help="number of nodes (default: MQ_NODES, or 3 for a new cluster)"
+        )
+        parser.add_argument("--data", type=Path, metavar="DIR", help="data directory (default: MQ_HOME)")
+        parser.add_argument(
+            "--amqp-port",
+            type=int,
+            metavar="P",
+            help="AMQP port of the first node (default: MQ_AMQP_PORT, or 5672)",
         )
         parser.add_argument(
             "--join",
             metavar="INVITATION",
-            help="run: become a machine of the cluster that 'invite' was run on",
+            help="run: join a cluster with an invitation from 'cluster invite'",
         )
         parser.add_argument(
             "--lost",
             nargs="+",
             default=[],
             metavar="NODE",
-            help="recover: the nodes whose disks are gone for good",
+            help="recover: nodes whose data is permanently lost",
         )
         parser.add_argument(
-            "--yes", action="store_true", help="recover: do it; without, only say what it costs"
+            "--yes",
+            action="store_true",
+            help="recover: run the recovery instead of only showing the possible data loss",
         )
-        parser.add_argument("--json", action="store_true", help="status for programs")
+        parser.add_argument("--json", action="store_true", help="status: print the result as JSON")
 
     def handle(self, *args: Any, **options: Any) -> None:
         home = (options["data"] or settings.MQ_HOME).expanduser().absolute()
@@ -90,7 +104,7 @@ class Command(BaseCommand):
             invitation = control.call("invite", params, node=config.here[0].name)["invitation"]
         except ControlError as error:
             raise CommandError(error.text) from error
-        self.stdout.write(f"On the next machine, within an hour:\n\n  make nodes JOIN={invitation}\n")
+        self.stdout.write(f"On the next machine, within an hour:\n\n  {format_join_command(invitation)}\n")
 
     def _start(self, home: Path, nodes: int | None, amqp_port: int | None, host: str | None) -> None:
         config = start_in_background(home, nodes, amqp_port, host)
@@ -162,5 +176,5 @@ def _as_text(state: dict[str, Any]) -> list[str]:
         )
     away = sum(node["state"] == "down" for node in state["nodes"])
     if away < len(state["nodes"]) <= 2 * away:
-        lines.append("no majority: bring nodes back; if their disks are gone, see manage.py cluster recover")
+        lines.append("no majority: bring nodes back; if their disks are gone, see mqconsole cluster recover")
     return [line.rstrip() for line in lines]

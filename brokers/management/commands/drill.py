@@ -1,4 +1,4 @@
-"""``manage.py drill``: a fail-over drill of a queue, a node or the whole cluster, for cron and scripts."""
+"""``mqconsole drill``: a fail-over drill of a queue, a node or the whole cluster, for cron and scripts."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ from brokers.operations.evidence import Objective
 
 
 class Command(ClusterCommand):
-    """Does what the page "Drill" does, at once: who calls it has confirmed.
-
-    Fails when the objective is missed. Ctrl-C ends the drill and undoes the fault.
+    """Run a failover drill on a queue, a node or the whole cluster, without asking for confirmation. Exits
+    with status 1 if an objective is missed. Ctrl-C cancels the drill and reverts the fault.
     """
 
     help = __doc__
@@ -26,20 +25,34 @@ class Command(ClusterCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         """What the drill is of, the fault, the objective."""
         super().add_arguments(parser)
-        parser.add_argument("queue", nargs="?", help="the queue whose leader is taken away")
-        parser.add_argument("--node", help="a node instead")
+        parser.add_argument("queue", nargs="?", help="queue whose leader fails")
+        parser.add_argument("--node", help="node that fails, instead of a queue's leader")
+        parser.add_argument("--every-node", action="store_true", help="fail every node in turn")
         parser.add_argument(
-            "--every-node", action="store_true", help="all nodes instead, one after the other"
+            "--fault", choices=list(FAULTS), default="transfer", help="fault to inject (default: transfer)"
         )
-        parser.add_argument("--fault", choices=list(FAULTS), default="transfer")
-        parser.add_argument("--vhost", default="/")
-        parser.add_argument("--max-lost", type=int, default=0, metavar="N", help="confirmed probes lost (0)")
+        parser.add_argument("--vhost", default="/", help="virtual host (default: /)")
         parser.add_argument(
-            "--max-unavailable", type=float, metavar="SECONDS", help="not judged unless given, as the next"
+            "--max-lost",
+            type=int,
+            default=0,
+            metavar="N",
+            help="objective: max confirmed probe messages lost (default: 0)",
         )
-        parser.add_argument("--max-catch-up", type=float, metavar="SECONDS")
-        parser.add_argument("--dry-run", action="store_true", help="only say what would happen")
-        parser.add_argument("--reason", default="", help="kept with the drill")
+        parser.add_argument(
+            "--max-unavailable",
+            type=float,
+            metavar="SECONDS",
+            help="objective: max duration of the outage (default: no limit)",
+        )
+        parser.add_argument(
+            "--max-catch-up",
+            type=float,
+            metavar="SECONDS",
+            help="objective: max time for replicas to catch up (default: no limit)",
+        )
+        parser.add_argument("--dry-run", action="store_true", help="show the plan without running it")
+        parser.add_argument("--reason", default="", help="reason to record in the audit log")
 
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
         objective = Objective(options["max_lost"], options["max_unavailable"], options["max_catch_up"])

@@ -1,4 +1,4 @@
-"""``manage.py export QUEUE``: messages of a queue as JSON lines in a file, for cron and scripts."""
+"""``mqconsole export QUEUE``: messages of a queue as JSON lines in a file, for cron and scripts."""
 
 from __future__ import annotations
 
@@ -14,18 +14,33 @@ from brokers.operations.export import Export
 
 
 class Command(QueueCommand):
-    """Does what the pages of dead letters do, for any queue; each run is an operation as well."""
+    """Export the messages of a queue to a JSON Lines file."""
 
     help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """The queue, what of it, where to."""
         super().add_arguments(parser)
-        parser.add_argument("queue")
-        parser.add_argument("--group", action="append", default=[], metavar="ID", help="only this cause")
-        parser.add_argument("--position", action="append", type=int, metavar="N", help="only this message")
+        parser.add_argument("queue", help="queue to export")
         parser.add_argument(
-            "--output", type=Path, metavar="FILE", help="copy it there (default: where the console keeps it)"
+            "--group",
+            action="append",
+            default=[],
+            metavar="ID",
+            help="only dead letters with this cause, as listed by 'redrive QUEUE --list' (repeatable)",
+        )
+        parser.add_argument(
+            "--position",
+            action="append",
+            type=int,
+            metavar="N",
+            help="only the message at this position (repeatable)",
+        )
+        parser.add_argument(
+            "--output",
+            type=Path,
+            metavar="FILE",
+            help="copy the export to this file (default: print its path in MQ_HOME)",
         )
 
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""``manage.py migrate``, one at a time: consoles on several machines may start together."""
+"""``mqconsole migrate``, one at a time: consoles on several machines may start together."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``manage.py operate KIND [NAME=VALUE ...]``: any operation of the pages, or without KIND a list of them."""
+"""``mqconsole operate KIND [NAME=VALUE ...]``: any operation of the pages, or without KIND a list of them."""
 
 from __future__ import annotations
 
@@ -15,18 +15,25 @@ from brokers.operations.parameters import read
 
 
 class Command(ClusterCommand):
-    """Does it at once: who calls it has confirmed. Exits 1 when it was refused or failed."""
+    """Run one of the console's operations, without asking for confirmation. Exits with status 1 if the
+    operation is rejected or fails.
+    """
 
     help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
-        parser.add_argument("kind", nargs="?", help="what to do")
         parser.add_argument(
-            "params", nargs="*", metavar="NAME=VALUE", help="values are JSON, or else texts as they are"
+            "kind", nargs="?", help="operation to run; omit it to list all operations and their parameters"
         )
-        parser.add_argument("--reason", default="", help="kept with the operation")
-        parser.add_argument("--dry-run", action="store_true", help="only say what would happen")
+        parser.add_argument(
+            "params",
+            nargs="*",
+            metavar="NAME=VALUE",
+            help="parameters; a value that is not valid JSON is taken as a string",
+        )
+        parser.add_argument("--reason", default="", help="reason to record in the audit log")
+        parser.add_argument("--dry-run", action="store_true", help="show the plan without running it")
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["kind"]:
@@ -37,7 +44,7 @@ class Command(ClusterCommand):
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
         kind = KINDS.get(options["kind"])
         if kind is None or kind.parameters is None:
-            raise CommandError(f"there is no operation {options['kind']!r}; see: manage.py operate")
+            raise CommandError(f"there is no operation {options['kind']!r}; see: mqconsole operate")
         params = read(kind.parameters, dict(map(_named, options["params"])))
         if kind.secret_parameter and params[kind.secret_parameter]:
             raise CommandError(

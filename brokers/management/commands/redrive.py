@@ -1,4 +1,4 @@
-"""``manage.py redrive``: dead letters sent on, discarded or listed, for cron and scripts."""
+"""``mqconsole redrive``: dead letters sent on, discarded or listed, for cron and scripts."""
 
 from __future__ import annotations
 
@@ -15,32 +15,50 @@ from brokers.operations.redrive import Discard, Redrive
 
 
 class Command(QueueCommand):
-    """Does what the pages of dead letters do; each run is an operation and is listed with the others."""
+    """Redrive, discard or list dead letters, without asking for confirmation."""
 
     help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """The queue, what of it, where to."""
         super().add_arguments(parser)
-        parser.add_argument("queue", nargs="?", help="the dead-letter queue; without one, all are listed")
-        parser.add_argument("--group", action="append", default=[], metavar="ID", help="only this cause")
-        parser.add_argument("--position", action="append", type=int, metavar="N", help="only this message")
-        parser.add_argument("--list", action="store_true", help="only show the causes and how many there are")
         parser.add_argument(
-            "--to-queue", metavar="QUEUE", help="into this queue (default: back to where they died)"
+            "queue", nargs="?", help="dead-letter queue; omit it to list all dead-letter queues"
         )
-        parser.add_argument("--exchange", help="publish to this exchange (default: back to where they died)")
         parser.add_argument(
-            "--routing-key", help="with --exchange: under this key (default: the one they had)"
+            "--group",
+            action="append",
+            default=[],
+            metavar="ID",
+            help="only dead letters with this cause, as listed by 'redrive QUEUE --list' (repeatable)",
         )
+        parser.add_argument(
+            "--position",
+            action="append",
+            type=int,
+            metavar="N",
+            help="only the message at this position (repeatable)",
+        )
+        parser.add_argument(
+            "--list", action="store_true", help="only list the causes and their message counts"
+        )
+        parser.add_argument(
+            "--to-queue", metavar="QUEUE", help="redrive to this queue (default: the original queue)"
+        )
+        parser.add_argument("--exchange", help="redrive to this exchange instead")
+        parser.add_argument("--routing-key", help="routing key for --exchange (default: the original key)")
         parser.add_argument(
             "--stop-after",
             type=int,
             default=10,
             metavar="N",
-            help="stop when more than N come back dead (10)",
+            help="stop if more than N messages are dead-lettered again (default: 10)",
         )
-        parser.add_argument("--discard", metavar="QUEUE", help="throw them away; the queue's name once more")
+        parser.add_argument(
+            "--discard",
+            metavar="QUEUE",
+            help="delete the messages instead; repeat the queue's name to confirm",
+        )
 
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
         if options["queue"] is None:

@@ -1,4 +1,4 @@
-"""``manage.py replay``: publish again what a queue has had, for cron and scripts."""
+"""``mqconsole replay``: publish again what a queue has had, for cron and scripts."""
 
 from __future__ import annotations
 
@@ -13,32 +13,46 @@ from brokers.operations.replay import ReplayKind, read_headers
 
 
 class Command(QueueCommand):
-    """Does what the page "Replay" does; each run is an operation and is listed with the others."""
+    """Publish messages from the history of a queue again, without asking for confirmation."""
 
     help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """The queue, what of it, where to."""
         super().add_arguments(parser)
-        parser.add_argument("queue")
+        parser.add_argument("queue", help="queue whose history is replayed")
         parser.add_argument(
-            "--since", type=moment, metavar="TIME", help="published then or later (ISO 8601, UTC)"
-        )
-        parser.add_argument("--until", type=moment, metavar="TIME", help="published before")
-        parser.add_argument("--first", type=int, metavar="N", help="from this position on")
-        parser.add_argument("--end", type=int, metavar="N", help="up to before this position")
-        parser.add_argument(
-            "--key", default="", metavar="PATTERN", help="routing keys like this (*, # as in topics)"
+            "--since",
+            type=moment,
+            metavar="TIME",
+            help="only messages published at or after this time (ISO 8601, UTC)",
         )
         parser.add_argument(
-            "--header", action="append", default=[], metavar="NAME=VALUE", help="all must match"
+            "--until", type=moment, metavar="TIME", help="only messages published before this time"
         )
-        parser.add_argument("--to-queue", metavar="QUEUE", help="into this queue (default: the same)")
-        parser.add_argument("--to-exchange", metavar="EXCHANGE", help="to this exchange")
+        parser.add_argument("--first", type=int, metavar="N", help="first position to replay")
+        parser.add_argument("--end", type=int, metavar="N", help="position to stop before")
         parser.add_argument(
-            "--to-key", metavar="KEY", help="with --to-exchange: under this key (default: their own)"
+            "--key",
+            default="",
+            metavar="PATTERN",
+            help="only routing keys that match this topic pattern (* and #)",
         )
-        parser.add_argument("--to-vhost", metavar="VHOST", help="the target's vhost (default: the queue's)")
+        parser.add_argument(
+            "--header",
+            action="append",
+            default=[],
+            metavar="NAME=VALUE",
+            help="only messages with this header (repeatable; all must match)",
+        )
+        parser.add_argument("--to-queue", metavar="QUEUE", help="target queue (default: the same queue)")
+        parser.add_argument("--to-exchange", metavar="EXCHANGE", help="target exchange, instead of a queue")
+        parser.add_argument(
+            "--to-key", metavar="KEY", help="routing key for --to-exchange (default: the original key)"
+        )
+        parser.add_argument(
+            "--to-vhost", metavar="VHOST", help="target virtual host (default: that of the queue)"
+        )
 
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
         if options["to_queue"] is not None and options["to_exchange"] is not None:

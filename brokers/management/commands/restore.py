@@ -1,4 +1,4 @@
-"""``manage.py restore NAME`` (or ``--archive NAME --at MOMENT``): put it back, whole or in part."""
+"""``mqconsole restore NAME`` (or ``--archive NAME --at MOMENT``): put it back, whole or in part."""
 
 from __future__ import annotations
 
@@ -9,41 +9,51 @@ from django.core.management.base import CommandError
 
 from brokers.backups.renaming import full
 from brokers.backups.selection import selected
-from brokers.management.common import ClusterCommand, add_queues, do, finish, moment
+from brokers.management.common import ClusterCommand, add_queues, do, finish, moment, store_location
 from brokers.models import Cluster
 from brokers.operations.backup import Recovery
 from brokers.operations.restore import Restore
 
 
 class Command(ClusterCommand):
-    """The backup may be of this console or any other with the same MQ_BACKUP_KEY; exits 1 on failure."""
+    """Restore all or part of a backup, or a point in time from an archive. A backup from another console needs
+    that console's MQ_BACKUP_KEY.
+    """
 
     help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
-        parser.add_argument("name", nargs="?", help="the backup's name: its folder in MQ_BACKUPS")
+        parser.add_argument("name", nargs="?", help="name of the backup (its directory in MQ_BACKUPS)")
+        parser.add_argument("--archive", help="name or URL of an archive to restore from; requires --at")
         parser.add_argument(
-            "--archive", help="instead of a backup: an archive's name, or its address; needs --at"
+            "--at", type=moment, help="point in time to restore, such as 2026-11-24T17:15:00 (UTC)"
         )
-        parser.add_argument("--at", type=moment, help="the archive's moment, as 2026-11-24T17:15:00 (UTC)")
-        parser.add_argument("--no-definitions", action="store_true", help="only queues and their messages")
-        parser.add_argument("--no-messages", action="store_true", help="only definitions")
+        parser.add_argument(
+            "--no-definitions", action="store_true", help="restore only queues and their messages"
+        )
+        parser.add_argument("--no-messages", action="store_true", help="restore only definitions")
         add_queues(parser)
         parser.add_argument(
-            "--since", type=moment, help="of RabbitMQ's histories only what came then or later (UTC)"
+            "--since",
+            type=moment,
+            help="RabbitMQ histories: only messages published at or after this time (UTC)",
         )
-        parser.add_argument("--until", type=moment, help="likewise: only what came before")
-        parser.add_argument("--prefix", default="", help="put before the names of the restored queues")
+        parser.add_argument(
+            "--until", type=moment, help="RabbitMQ histories: only messages published before this time (UTC)"
+        )
+        parser.add_argument("--prefix", default="", help="prefix for the names of the restored queues")
         parser.add_argument(
             "--rename",
             action="append",
             nargs="+",
             default=[],
             metavar="WORD",
-            help="another name: queue VHOST OLD NEW, exchange VHOST OLD NEW, or vhost OLD NEW; may be given again",
+            help="'queue VHOST OLD NEW', 'exchange VHOST OLD NEW' or 'vhost OLD NEW' (repeatable)",
         )
-        parser.add_argument("--plan", dest="dry_run", action="store_true", help="only say what would happen")
+        parser.add_argument(
+            "--plan", dest="dry_run", action="store_true", help="show the plan without running it"
+        )
 
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
         if (options["name"] is None) == (options["archive"] is None):
@@ -53,7 +63,12 @@ class Command(ClusterCommand):
         queues = selected(options["queue"], options["delayed"])
         if options["archive"] is not None:
             store, _, archive = options["archive"].rpartition("/")
-            taken = {"store": store, "archive": archive, "at": options["at"], "queues": queues}
+            taken = {
+                "store": store_location(store),
+                "archive": archive,
+                "at": options["at"],
+                "queues": queues,
+            }
             options["name"] = do(Recovery(), cluster, taken).result["name"]
         params = {
             "backup": options["name"],

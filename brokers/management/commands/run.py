@@ -1,4 +1,4 @@
-"""``manage.py run``: cluster, web, worker and beat in the foreground."""
+"""``mqconsole run``: cluster, web, worker and beat in the foreground."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from brokers.supervisor.supervisor import StartFailed
 
 
 class Command(BaseCommand):
-    """Runs the cluster and the console until Ctrl-C. Set by the environment: see docs/install.md."""
+    """Run the broker and the console in the foreground until Ctrl-C. Configure them with environment
+    variables, such as MQ_HOME (data directory), MQ_NODES (3), MQ_AMQP_PORT (5672) and MQ_HTTP_PORT (8000).
+    """
 
     help = __doc__
     requires_system_checks = ()

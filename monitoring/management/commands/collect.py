@@ -1,4 +1,4 @@
-"""``manage.py collect``: keeps the figures of all clusters over time, until a signal asks it to stop."""
+"""``mqconsole collect``: keeps the figures of all clusters over time, until a signal asks it to stop."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from monitoring.collector import runner
 
 
 class Command(BaseCommand):
-    """Several may run, on several machines: one collects each cluster, the others wait to take over."""
+    """Collect the metrics of all clusters until SIGTERM or SIGINT. If several collectors run, one is active
+    for each cluster and the others are on standby.
+    """
 
     help = __doc__
     requires_system_checks = ()

@@ -1,4 +1,4 @@
-"""``manage.py console_database keep``: the copy of the console's own database that the cluster keeps."""
+"""``mqconsole console_database keep``: the copy of the console's own database that the cluster keeps."""
 
 from __future__ import annotations
 
@@ -14,14 +14,18 @@ from monitoring.models.series import TABLES
 
 
 class Command(BaseCommand):
-    """``keep`` gives the cluster a new copy, as a worker does every ten minutes. ``taken`` is for ``manage.py run``
-    when the console goes on from one: what was under way when it was made may be over for long."""
+    """Manage the copy of the console's SQLite database that the cluster stores for failover."""
 
     help = __doc__
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("action", choices=["keep", "taken"])
+        parser.add_argument(
+            "action",
+            choices=["keep", "taken"],
+            help="keep: store a new copy now (a worker does this every ten minutes); taken: pause the "
+            "operations in progress, after 'mqconsole run' has restored the copy",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["action"] == "taken":

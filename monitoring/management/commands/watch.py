@@ -1,4 +1,4 @@
-"""``manage.py watch``: evaluates the rules and sends notifications whenever Celery does not."""
+"""``mqconsole watch``: evaluates the rules and sends notifications whenever Celery does not."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from monitoring.watch import program
 
 
 class Command(BaseCommand):
-    """Runs until SIGTERM or SIGINT."""
+    """Evaluate alert rules and send notifications whenever Celery does not. Runs until SIGTERM or SIGINT."""
 
     help = __doc__
     requires_system_checks = ()

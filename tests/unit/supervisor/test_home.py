@@ -28,7 +28,7 @@ def test_a_home_has_one_holder_at_a_time(tmp_path: Path, command: str) -> None:
     lock = HomeLock.acquire(home, command)
     assert HomeLock.holder(home) == Holder(os.getpid(), command)
     with pytest.raises(
-        HomeError, match=rf"in use by process {os.getpid()} \(manage.py {command}\); stop it with Ctrl-C"
+        HomeError, match=rf"in use by process {os.getpid()} \(mqconsole {command}\); stop it with Ctrl-C"
     ):
         HomeLock.acquire(home, "cluster")
     lock.release()

@@ -1,4 +1,4 @@
-"""``manage.py audit``: prove that the record is whole, or write it out."""
+"""``mqconsole audit``: prove that the record is whole, or write it out."""
 
 from __future__ import annotations
 
@@ -11,22 +11,31 @@ from mqconsole.audit import chain, export
 
 
 class Command(BaseCommand):
-    """``verify`` ends with 1 when an event was changed, taken out or cut off; ``export`` writes to the output."""
+    """Verify or export the audit log."""
 
     help = __doc__
 
     def add_arguments(self, parser: CommandParser) -> None:
         acts = parser.add_subparsers(dest="act", required=True)
-        verify = acts.add_parser("verify", help="compute the chain anew and compare")
-        verify.add_argument(
-            "--heads", type=Path, help="heads kept elsewhere; without: MQ_HOME/audit-head.jsonl"
+        verify = acts.add_parser(
+            "verify", help="check the hash chain; exit with status 1 if an event was changed or removed"
         )
-        write = acts.add_parser("export", help="write events out, oldest first")
+        verify.add_argument(
+            "--heads", type=Path, help="file with saved chain heads (default: MQ_HOME/audit-head.jsonl)"
+        )
+        write = acts.add_parser("export", help="print events, oldest first")
         kind = write.add_mutually_exclusive_group()
-        kind.add_argument("--json", action="store_true", help="JSON lines (the default)")
-        kind.add_argument("--csv", action="store_true", help="a table")
-        for name in ("kind", "actor", "cluster", "since", "until", "q"):
-            write.add_argument(f"--{name}", default="")
+        kind.add_argument("--json", action="store_true", help="print JSON Lines (default)")
+        kind.add_argument("--csv", action="store_true", help="print CSV")
+        for name, condition in (
+            ("kind", "of this type or type prefix, such as 'people'"),
+            ("actor", "caused by this user"),
+            ("cluster", "of this cluster"),
+            ("since", "at or after this time, such as 2026-01-31T14:05:00Z"),
+            ("until", "before this time"),
+            ("q", "whose subject or details contain these words"),
+        ):
+            write.add_argument(f"--{name}", default="", help=f"only events {condition}")
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["act"] == "verify":

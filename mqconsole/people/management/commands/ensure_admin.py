@@ -1,4 +1,4 @@
-"""``manage.py ensure_admin``: there is a way in, from the first start on."""
+"""``mqconsole ensure_admin``: there is a way in, from the first start on."""
 
 from __future__ import annotations
 
@@ -15,10 +15,8 @@ NAME: Final = "admin"
 
 
 class Command(BaseCommand):
-    """Creates the user ``admin`` if there is none.
-
-    The password is MQ_ADMIN_PASSWORD, or else one generated once and kept in MQ_HOME/admin-password (mode
-    600). An admin who exists already is left alone: a changed password stays changed.
+    """Create the user 'admin' if it does not exist. The password is MQ_ADMIN_PASSWORD, or is generated and
+    stored in MQ_HOME/admin-password. An existing user is not changed.
     """
 
     help = __doc__

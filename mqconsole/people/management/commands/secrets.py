@@ -1,4 +1,4 @@
-"""``manage.py secrets rotate``: seal all secrets in the database with the key of today."""
+"""``mqconsole secrets rotate``: seal all secrets in the database with the key of today."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from mqconsole.people.second_factor import LABEL
 
 
 class Command(BaseCommand):
-    """Run after MQ_SECRET_KEY was changed and the former one was put into MQ_OLD_SECRET_KEYS."""
+    """Re-encrypt the secrets in the database. First set the new key in MQ_SECRET_KEY and the previous key in
+    MQ_OLD_SECRET_KEYS.
+    """
 
     help = __doc__
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("act", choices=["rotate"])
+        parser.add_argument("act", choices=["rotate"], help="re-encrypt all secrets with the current key")
 
     def handle(self, *args: Any, **options: Any) -> None:
         with transaction.atomic():

@@ -1,0 +1,196 @@
+"""The ``mqconsole`` command: this product's management commands, without Django's generic ones.
+
+Django is imported only when a command runs, so that ``--help`` and ``--version`` are fast and write nothing.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from brokers.engine import __version__
+from mqconsole import paths
+
+if TYPE_CHECKING:
+    from django.core.management.base import BaseCommand
+
+PROGRAM: Final = "mqconsole"
+EXIT_FAILURE: Final = 1
+EXIT_USAGE: Final = 2
+HELP_OPTIONS: Final = frozenset({"-h", "--help"})
+HIDDEN_OPTIONS: Final = frozenset(
+    {"--force-color", "--no-color", "--pythonpath", "--settings", "--traceback", "--verbosity", "--version"}
+)
+"""Django's generic options. They still work, but a command's help does not list them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Subcommand:
+    """A management command, as ``mqconsole --help`` lists it."""
+
+    name: str
+    summary: str
+    needs_database: bool = True
+
+
+GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
+    "Getting started": (
+        Subcommand("run", "Run the broker and the console in the foreground", needs_database=False),
+        Subcommand("cluster", "Start, stop, inspect or extend the broker alone", needs_database=False),
+    ),
+    "Messages and operations": (
+        Subcommand("redrive", "List, redrive or discard dead letters"),
+        Subcommand("replay", "Publish messages from a queue's history again"),
+        Subcommand("export", "Export a queue's messages as JSON Lines"),
+        Subcommand("drill", "Run a failover drill and measure the outage"),
+        Subcommand("operate", "List the console's operations, or run one"),
+    ),
+    "Backup and restore": (
+        Subcommand("backup", "Create, list, verify and schedule backups"),
+        Subcommand("archive", "Manage continuous archiving for point-in-time restore"),
+        Subcommand("restore", "Restore a backup, or a point in time from an archive"),
+    ),
+    "Users and security": (
+        Subcommand("ensure_admin", "Create the admin user if it does not exist"),
+        Subcommand("changepassword", "Change a console user's password"),
+        Subcommand("secrets", "Re-encrypt stored secrets with the current key"),
+        Subcommand("audit", "Verify or export the audit log"),
+    ),
+    "Deployment": (
+        Subcommand("migrate", "Create or upgrade the console's database", needs_database=False),
+        Subcommand("check", "Check the settings (--deploy: for production)", needs_database=False),
+        Subcommand("collectstatic", "Copy the static files to MQ_STATIC_ROOT", needs_database=False),
+        Subcommand("collect", "Run the metrics collector"),
+        Subcommand("watch", "Run the watcher, which sends alerts when Celery is down"),
+        Subcommand("console_database", "Store a copy of the console's database in the cluster"),
+        Subcommand("manage", "Run any other Django management command", needs_database=False),
+    ),
+}
+SUBCOMMANDS: Final = {command.name: command for group in GROUPS.values() for command in group}
+
+
+def format_help() -> str:
+    """Return the text of ``mqconsole --help``."""
+    width = max(map(len, SUBCOMMANDS))
+    lines = [
+        f"usage: {PROGRAM} [--help] [--version] COMMAND [ARGUMENTS]",
+        "",
+        "A replicated AMQP 0-9-1 broker and its operations console.",
+    ]
+    for title, commands in GROUPS.items():
+        lines += ["", f"{title}:", *(f"  {command.name:{width}}  {command.summary}" for command in commands)]
+    lines += [
+        "",
+        f"Run '{PROGRAM} COMMAND --help' for the arguments of a command.",
+        f"Data directory (MQ_HOME): {paths.data_dir()}",
+    ]
+    return "\n".join(lines)
+
+
+def main(argv: list[str] | None = None) -> None:
+    """Run the command line ``argv`` (default: this process's arguments). Raises ``SystemExit`` on failure."""
+    name, *arguments = (sys.argv[1:] if argv is None else argv) or ["--help"]
+    if name == "help":
+        name, arguments = arguments[0] if arguments else "--help", ["--help"]
+    if name in HELP_OPTIONS:
+        print(format_help())
+    elif name == "--version":
+        print(f"{PROGRAM} {__version__}")
+    elif name not in SUBCOMMANDS:
+        suggestions = difflib.get_close_matches(name, SUBCOMMANDS, n=1)
+        hint = f" Did you mean '{suggestions[0]}'?" if suggestions else ""
+        _fail(f"unknown command '{name}'.{hint} Run '{PROGRAM} --help' for a list of commands.", EXIT_USAGE)
+    elif HELP_OPTIONS.isdisjoint(arguments):
+        _run(SUBCOMMANDS[name], arguments)
+    else:
+        # Loading the settings creates the data directory and a secret key, which reading the help must not do.
+        with tempfile.TemporaryDirectory() as scratch:
+            os.environ["MQ_HOME"] = scratch
+            _run(SUBCOMMANDS[name], arguments)
+
+
+def prepare_environment() -> None:
+    """Check the platform and set the environment variables that every command needs."""
+    system = sys.platform
+    if system != "linux":
+        _fail(f"this program runs only on Linux, not on {system}. Use a Linux container or virtual machine.")
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
+    paths.make_paths_absolute(os.environ)
+
+
+def load_command(name: str) -> BaseCommand:
+    """Return the management command ``name``, with Django's generic options hidden from its help."""
+    import django
+    from django.core.management import get_commands, load_command_class
+
+    if name == "cluster":
+        # The broker needs none of the console's apps, and loading them would take most of this command's time.
+        app = "brokers"
+    else:
+        django.setup()
+        app = get_commands()[name]
+    command = load_command_class(app, name)
+    command.suppressed_base_arguments = set(HIDDEN_OPTIONS)
+    return command
+
+
+def _run(subcommand: Subcommand, arguments: list[str]) -> None:
+    # Another Django project's settings may be configured in the user's shell.
+    os.environ["DJANGO_SETTINGS_MODULE"] = "mqconsole.settings"
+    os.environ.setdefault("MQ_PROGRAM", subcommand.name)
+    prepare_environment()
+
+    from django.core.exceptions import ImproperlyConfigured
+    from django.core.management import execute_from_command_line
+    from django.db import OperationalError, ProgrammingError
+
+    try:
+        if subcommand.name == "manage":
+            execute_from_command_line([f"{PROGRAM} manage", *arguments])
+            return
+        command = load_command(subcommand.name)
+        if subcommand.needs_database and HELP_OPTIONS.isdisjoint(arguments):
+            _require_database_file()
+        command.run_from_argv([PROGRAM, subcommand.name, *arguments])
+    except ImproperlyConfigured as error:
+        _fail(f"invalid configuration: {error}")
+    except (OperationalError, ProgrammingError):
+        if problem := _diagnose_database():
+            _fail(problem)
+        raise
+
+
+def _require_database_file() -> None:
+    """Exit if the SQLite database is missing. Connecting to it would create an empty file."""
+    from django.db import connection
+
+    name = connection.settings_dict["NAME"]
+    if connection.vendor == "sqlite" and not Path(name).exists():
+        _fail(
+            f"the console's database {name} does not exist. Create it with '{PROGRAM} run' or "
+            f"'{PROGRAM} migrate', or set MQ_HOME to the data directory of an existing installation."
+        )
+
+
+def _diagnose_database() -> str | None:
+    """Return an error message if the database is unreachable or has unapplied migrations."""
+    from django.db import OperationalError, connection
+    from django.db.migrations.executor import MigrationExecutor
+
+    try:
+        executor = MigrationExecutor(connection)
+    except OperationalError as error:
+        return f"cannot open the console's database. Check DATABASE_URL and MQ_HOME. The error was: {error}"
+    if executor.migration_plan(executor.loader.graph.leaf_nodes()):
+        return f"the console's database is empty or out of date. Run '{PROGRAM} migrate'."
+    return None
+
+
+def _fail(message: str, status: int = EXIT_FAILURE) -> NoReturn:
+    print(f"{PROGRAM}: {message}", file=sys.stderr)
+    raise SystemExit(status)
