@@ -12,7 +12,7 @@ import sys
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from http.client import HTTPException
 from http.cookiejar import CookieJar
@@ -36,14 +36,23 @@ ADMIN: Final = ("admin", "a password for tests alone")
 class Run:
     """``manage.py run`` as a person starts it."""
 
-    def __init__(self, home: Path, amqp: int, http: int, **env: str) -> None:
+    def __init__(
+        self,
+        home: Path,
+        amqp: int,
+        http: int,
+        command: Sequence[str] = (sys.executable, "manage.py", "run"),
+        cwd: Path = PROJECT_ROOT,
+        /,
+        **env: str,
+    ) -> None:
         self.printed = home.with_suffix(".out")
         variables = {"MQ_HOME": home, "MQ_AMQP_PORT": amqp, "MQ_HTTP_PORT": http, **env}
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}
         with self.printed.open("wb") as output:
             self.process = subprocess.Popen(
-                [sys.executable, "manage.py", "run"],
-                cwd=PROJECT_ROOT,
+                command,
+                cwd=cwd,
                 env={**inherited, **{key: str(value) for key, value in variables.items()}},
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -94,6 +103,10 @@ class Person:
     def cookie_header(self) -> str:
         """The session's cookies as the value of a ``Cookie`` header."""
         return "; ".join(f"{cookie.name}={cookie.value}" for cookie in self._cookies)
+
+    def set_language(self, language: str) -> None:
+        """Request all further pages in ``language``."""
+        self._opener.addheaders = [("Accept-Language", language)]
 
     def get(self, path: str, **query: Any) -> str:
         """A page. Asked for again while the web server is away."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -22,8 +23,6 @@ echo new > "$3/node_modules/uplot/version"
 
 @pytest.mark.parametrize(("fetches", "left"), [("true", "new"), ("false", "old")])
 def test_what_is_there_stays_until_there_is_a_new_one(tmp_path: Path, fetches: str, left: str) -> None:
-    (tmp_path / "requirements").mkdir()
-    shutil.copy(PROJECT_ROOT / "requirements" / "assets.sh", tmp_path / "requirements")
     ignored = shutil.ignore_patterns("node_modules")
     shutil.copytree(PROJECT_ROOT / "assets", tmp_path / "assets", ignore=ignored)
     uplot = tmp_path / "assets" / "node_modules" / "uplot"
@@ -34,5 +33,5 @@ def test_what_is_there_stays_until_there_is_a_new_one(tmp_path: Path, fetches: s
     npm.write_text(NPM)
     npm.chmod(0o755)
     env = {**os.environ, "PATH": f"{npm.parent}:{os.environ['PATH']}", "FETCHES": fetches}
-    subprocess.run(["sh", "requirements/assets.sh", "no-environment"], cwd=tmp_path, env=env, check=True)
+    subprocess.run([sys.executable, "assets/fetch.py"], cwd=tmp_path, env=env, check=True)
     assert (uplot / "version").read_text() == f"{left}\n"

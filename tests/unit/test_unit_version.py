@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import _commit
+from brokers.engine import RELEASE, _commit, _version
 
 COMMIT = "73b2e72" + "0" * 33
 
@@ -26,3 +26,12 @@ def test_the_commit_that_is_checked_out(tmp_path: Path, files: dict[str, str], c
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text, encoding="utf-8")
     assert _commit(tmp_path) == commit
+
+
+def test_the_commit_of_an_unrelated_repository_is_not_reported(tmp_path: Path) -> None:
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".git" / "HEAD").write_text(COMMIT)
+    assert _version(tmp_path) == RELEASE
+    (tmp_path / "requirements").mkdir()
+    (tmp_path / "requirements" / "run.lock").touch()
+    assert _version(tmp_path) == f"{RELEASE}+73b2e72"

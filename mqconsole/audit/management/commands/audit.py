@@ -16,7 +16,7 @@ class Command(BaseCommand):
     help = __doc__
 
     def add_arguments(self, parser: CommandParser) -> None:
-        acts = parser.add_subparsers(dest="act", required=True)
+        acts = parser.add_subparsers(dest="act", required=True, help="action to run")
         verify = acts.add_parser(
             "verify", help="check the hash chain; exit with status 1 if an event was changed or removed"
         )
