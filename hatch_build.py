@@ -20,7 +20,7 @@ from mqconsole import paths, translations
 WHEEL_RESOURCES: Final = "mqconsole/resources"
 
 
-class ResourcesHook(BuildHookInterface[Any, Any]):
+class ResourcesHook(BuildHookInterface):
     """Fetches uPlot and compiles the translations. The build fails if either step fails."""
 
     def dependencies(self) -> list[str]:

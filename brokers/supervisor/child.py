@@ -16,7 +16,7 @@ from typing import Final
 from brokers.supervisor.logs import LogFile
 
 PROJECT_ROOT: Final = Path(__file__).resolve().parents[2]
-"""The checkout or site-packages. Child processes run here, so that they import nothing from the user's directory."""
+"""The checkout or site-packages. Child processes run here, to import nothing from the user's directory."""
 
 _PR_SET_PDEATHSIG: Final = 1
 

@@ -156,8 +156,8 @@ class ForcedRecovery:
         for name in self._left.values():
             if name not in self.here and not await self._runs(name):  # those here may just start
                 raise NotRecovered(
-                    f"{name} is not named as lost, and does not answer. Start it (mqconsole cluster run on its machine), or "
-                    f"name it with --lost if its disk is gone"
+                    f"{name} is not named as lost, and does not answer. Start it (mqconsole cluster run on "
+                    f"its machine), or name it with --lost if its disk is gone"
                 )
         for name, stamps in (await self._until("read its log", method="verify_log")).items():
             self._last_message |= {(name, group): stamp for group, stamp in stamps}

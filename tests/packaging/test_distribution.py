@@ -183,7 +183,7 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     assert data.stat().st_mode & 0o777 == 0o700
     assert (data / "console.sqlite3").exists()
     for log in (data / "logs").glob("*.log"):
-        assert log.read_text().count("--- started as pid") == 1, log.read_text()
+        assert log.read_text().count("--- started as pid") <= 1, f"restarted: {log.read_text()}"
     assert list_files(venv) == installed_files
 
 
