@@ -7,11 +7,12 @@ WORDS := locale/zh_Hans/LC_MESSAGES/django.mo
 PYTEST_ARGS ?=
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run nodes setup test pytest test-integration soak soak-seed soak-consensus soak-lives soak-processes soak-rabbitmq soak-releases rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test pytest test-integration soak soak-seed soak-consensus soak-lives soak-processes soak-rabbitmq soak-releases rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
-	@echo "make run    set up what is missing, then run cluster, web, worker and beat; Ctrl-C stops them"
-	@echo "make nodes  run nodes without a console; with JOIN=... (from mqconsole cluster invite) as another cluster's"
+	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
+	@echo "make demo   like make run, with a demo shop that sends real traffic"
+	@echo "make nodes  run the broker without a console; JOIN=... (from mqconsole cluster invite) joins a cluster"
 	@echo "make setup  only set up (a virtual environment in $(VENV))"
 	@echo "make test   linters and the fast test tier; needs no root and no system packages"
 	@echo "make test-integration  real clusters, browser, RabbitMQ; installs what it can and names what it skips"
@@ -24,6 +25,9 @@ help:
 
 run: setup
 	@exec $(BIN)/mqconsole run
+
+demo: setup
+	@exec $(BIN)/mqconsole demo
 
 nodes: $(VENV)/.run-installed $(BIN)/mqconsole
 	@exec $(BIN)/mqconsole cluster run $(if $(JOIN),--join $(JOIN))

@@ -440,6 +440,30 @@ class Archive(models.Model):
         return max(0.0, (timezone.now() - self.complete).total_seconds())
 
 
+class Demo(models.Model):
+    """The demo shop of a cluster. The row exists from the beginning of "Start demo" to the end of "Stop demo"."""
+
+    cluster = models.OneToOneField(Cluster, on_delete=models.CASCADE, related_name="+")
+    created = models.DateTimeField(default=timezone.now)
+    started = models.DateTimeField(null=True, help_text="When the setup finished and traffic could start.")
+    backup_name = models.CharField(max_length=80, blank=True, help_text="The backup that the demo created.")
+    lease = models.CharField(
+        max_length=32, blank=True, help_text="Token of the process that runs the clients."
+    )
+    leased_until = models.DateTimeField(null=True)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"demo on {self.cluster}"
+
+    @property
+    def backup(self) -> Backup | None:
+        """Return the demo's backup, or None if it has not been created yet or has been deleted."""
+        return Backup.objects.filter(name=self.backup_name).first()
+
+
 class Retention(models.Model):
     """How long the console keeps one kind of thing. Its rules are in ``brokers.operations.retention``."""
 

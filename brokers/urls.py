@@ -38,6 +38,7 @@ from brokers.views.dead_letters import (
     RedriveView,
 )
 from brokers.views.delayed import DelayedView, DiscardDelayedView, ReleaseDelayedView
+from brokers.views.demo import StartDemoView, StopDemoView
 from brokers.views.drill import DrillsPage, DrillView, EvidenceView
 from brokers.views.history import (
     EndHistoryView,
@@ -128,6 +129,8 @@ _USER = "settings/users/of/<name:user>"
 
 _cluster_pages = [
     path("", view_of(OverviewPage), name="overview"),
+    path("demo/start/", StartDemoView.as_view(), name="demo-start"),
+    path("demo/stop/", StopDemoView.as_view(), name="demo-stop"),
     path("search/", SearchView.as_view(), name="search"),
     path("search/messages/", MessageSearchView.as_view(), name="message-search"),
     path("views/", SavedViewsView.as_view(), name="saved-views"),

@@ -41,6 +41,7 @@ class Subcommand:
 GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
     "Getting started": (
         Subcommand("run", "Run the broker and the console in the foreground", needs_database=False),
+        Subcommand("demo", "Run a demo shop with real traffic, or remove it", needs_database=False),
         Subcommand("cluster", "Start, stop, inspect or extend the broker alone", needs_database=False),
     ),
     "Messages and operations": (

@@ -71,7 +71,9 @@ class DeliveredMessage:
     """The tag of the consumer that it was sent to."""
 
 
-def connect(urls: Iterable[str], user: str, password: str, vhost: str) -> AmqpClient:
+def connect(
+    urls: Iterable[str], user: str, password: str, vhost: str, connection_name: str = ""
+) -> AmqpClient:
     """A connection to the first of ``urls`` (amqps://host:5671) that answers, with its channel open.
 
     Raises ``ClusterUnavailable`` when none does, ``Refused`` when one does and does not let the user in.
@@ -89,7 +91,7 @@ def connect(urls: Iterable[str], user: str, password: str, vhost: str) -> AmqpCl
             why = _("%(url)s could not be reached: %(why).200s") % {"url": url, "why": error}
             raise ClusterUnavailable(why) from error
         client = AmqpClient(sock, target.host)
-        client.open(user, password, vhost)
+        client.open(user, password, vhost, connection_name)
         return client
 
     return first_of(partial(to, url) for url in urls)
@@ -138,8 +140,8 @@ class AmqpClient:
 
     # -- connecting and leaving -----------------------------------------------------------------------
 
-    def open(self, user: str, password: str, vhost: str) -> None:
-        """Log in and open the channel, within ``TIMEOUT`` seconds."""
+    def open(self, user: str, password: str, vhost: str, connection_name: str = "") -> None:
+        """Log in and open the channel within ``TIMEOUT`` seconds. The broker displays ``connection_name``."""
         deadline = time.monotonic() + TIMEOUT
         self._send(constants.PROTOCOL_HEADER)
         start = self._await(methods.ConnectionStart, deadline)
@@ -150,6 +152,7 @@ class AmqpClient:
                 {
                     "product": "mqconsole",
                     "capabilities": dict.fromkeys(CAPABILITIES, True),
+                    **({"connection_name": connection_name} if connection_name else {}),
                 },
                 "PLAIN",
                 f"\0{user}\0{password}".encode(),
@@ -300,6 +303,11 @@ class AmqpClient:
         frames = [method_frame(1, methods.BasicAck(tag)) for tag in tags]
         self._held -= len(frames)
         self._send(b"".join(frames))
+
+    def reject(self, tag: int) -> None:
+        """Reject a delivery without requeueing it, so that the broker dead-letters or drops the message."""
+        self._held -= 1
+        self._send_method(methods.BasicReject(tag, requeue=False))
 
     def ack_all(self) -> None:
         """Have a stream send more. It keeps what is acknowledged, and looks for more at each answer: so there is

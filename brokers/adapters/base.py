@@ -49,6 +49,7 @@ Capability = Literal[
     "back_up",
     "archive",
     "replay",
+    "demo",
     "drill",
     "kill_leader",  # of one queue, while its node goes on
     "shovel",
@@ -253,7 +254,9 @@ class Cluster(ABC):
         """Maintenance, balance and membership of nodes. Raises ``Refused`` where they are out of reach."""
         raise Refused(_("the nodes of this kind of cluster are not within the console's reach"))
 
-    def connector(self, but: str = "", vhost: str = "/") -> Callable[[], AmqpClient]:
+    def connector(
+        self, but: str = "", vhost: str = "/", connection_name: str = ""
+    ) -> Callable[[], AmqpClient]:
         """Connects the console itself to any node but that one.
 
         Where they are is found out now: whoever connects later may do so because the cluster is in trouble.

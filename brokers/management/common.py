@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import threading
-import time
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
@@ -20,8 +19,6 @@ from brokers.operations import KINDS, runner, worker
 from brokers.operations.base import Kind, LongKind
 
 WIDTH = 30
-PAUSE = 0.5
-"""Seconds between looks at an operation that another process runs."""
 
 
 class ClusterCommand(BaseCommand):
@@ -118,12 +115,7 @@ def carry_out(operation: Operation, command: BaseCommand | None = None) -> None:
             line = f"\r[{'#' * filled}{'.' * (WIDTH - filled)}] {row.progress:3} % {row.step[:60]:60}"
             command.stderr.write(line, ending="")
 
-    while operation.state in Operation.OPEN:
-        if not worker.work(operation.pk, told=told):
-            operation.refresh_from_db()
-            if operation.state in Operation.OPEN:
-                time.sleep(PAUSE)
-    operation.refresh_from_db()
+    worker.run_to_completion(operation, told)
     if command is not None and bar:
         command.stderr.write("")
 

@@ -38,6 +38,8 @@ PATIENCE: Final = 120.0
 """Seconds without any step, the cluster being out of reach, after which an operation is failed."""
 NAP: Final = 0.25
 """Seconds after which a run that rests looks whether it is to pause or to be cancelled."""
+POLL_INTERVAL_S: Final = 0.5
+"""How often ``run_to_completion`` checks an operation that another process runs."""
 
 State = Operation.State
 
@@ -140,6 +142,18 @@ def work(pk: int, seconds: float = SLICE, told: Callable[[Operation], None] | No
         except _Lost:
             logger.info("operation %d is another process's now", pk)
             return False
+
+
+def run_to_completion(operation: Operation, on_step: Callable[[Operation], None] | None = None) -> None:
+    """Run a background operation in this thread until it ends, and refresh ``operation``.
+
+    If a worker holds the operation's lease, wait for the worker instead.
+    """
+    while operation.state in Operation.OPEN:
+        if not work(operation.pk, told=on_step):
+            operation.refresh_from_db()
+            if operation.state in Operation.OPEN:
+                time.sleep(POLL_INTERVAL_S)
 
 
 def _touched() -> dict[str, Any]:

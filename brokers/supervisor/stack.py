@@ -40,6 +40,8 @@ class Options:
     http_port: int
     database: str
     tasks_queue: str
+    demo: bool = False
+    """Whether to start the demo shop once the console is running."""
 
 
 def run_stack(options: Options, say: Callable[[str], None]) -> None:
@@ -123,6 +125,9 @@ class _Stack:
         await self._start_console()
         if self._is_copied:
             await self._keep_copy()
+        if self._options.demo:
+            say("starting the demo")
+            await self._supervisor.run_once(self._manage("demo", "start"))
         self._supervisor.tell(self._banner(created))
         return True
 
@@ -204,12 +209,14 @@ class _Stack:
         elsewhere = client_address(self._config, first)
         if elsewhere != f"{LOOPBACK}:{first.amqp}":
             also += f"\n             {elsewhere} from other machines, as a user other than guest"
+        demo = "  Demo       sign in and follow the five steps on the overview page\n"
         return (
             "\n"
             f"  Console    http://{_shown(self._options.http_host)}:{self._options.http_port}/\n"
             f"  User       {ADMIN}\n"
             f"  Password   {self._password(created)}\n"
             f"  AMQP       amqp://guest:guest@localhost:{first.amqp}/{also}\n"
+            f"{demo if self._options.demo else ''}"
             "  Stop       Ctrl-C\n"
         )
 

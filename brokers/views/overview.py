@@ -18,6 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 from django.views.decorators.http import require_safe
 
+from brokers.demo import shop
 from brokers.live import charts, placement
 from brokers.live.page import Context, Page, Part, RecentActivity, Rows
 from brokers.live.state import State
@@ -25,6 +26,7 @@ from brokers.models import Cluster
 from brokers.operations.maintenance import DrainNode
 from brokers.shared.naming import is_own
 from brokers.views import navigation
+from brokers.views.demo import demo_guide
 from brokers.views.lag import longest_waiting
 from brokers.views.nodes import hangs
 
@@ -70,6 +72,9 @@ class OverviewPage(Page):
             "totals": state.totals,
             "fresh": state.lost is None
             and state.derive("fresh", lambda: all(is_own(name) for _vhost, name in state.queues.copy())),
+            "demo": self.once("demo", lambda: demo_guide(self.cluster)),
+            "offers_demo": "demo" not in self.cluster.adapter().refusals,
+            "has_invoices": (shop.VHOST, shop.INVOICES) in state.queues,
             "rates": partial(draw, _("Messages per second"), "/s", charts.RATES),
             "depth": partial(draw, _("Messages in queues"), "", charts.DEPTH),
             "backlogs": longest_waiting(state),
@@ -79,6 +84,7 @@ class OverviewPage(Page):
     def parts(self, context: Context) -> Iterator[Part | Rows]:
         state = context["state"]
         yield Part("overview/_verdict.html")
+        yield Part("demo/_guide.html", of=(self.fed, context["fresh"], context["has_invoices"]))
         yield Part("overview/_start.html", of=(context["fresh"], state.first_address))
         yield Part("overview/_totals.html", of=context["totals"])
         drawn = self.fed, state.sampled

@@ -1,4 +1,4 @@
-"""Every page, dark and light, from wide screens to a phone's, on a cluster with lifelike traffic: to be looked at.
+"""Every page, dark and light, from wide screens to a phone's, on a cluster that runs the demo.
 
     python -m tests.browser.screenshots --out DIR [--only overview,queues] [--language zh-hans]
 
@@ -22,13 +22,13 @@ from typing import Final, Literal
 from playwright.sync_api import Browser, Error, sync_playwright
 
 from tests.browser.conftest import ARGUMENTS, CHROMIUM, Console, sign_in
-from tests.browser.lifelike import Shop
 from tests.cluster.harness import Cluster
 
 SETTLE: Final = 90.0
 """Seconds of traffic before the first picture: charts need a past."""
-QUEUE: Final = "queues/~2F/payments/"
-DEAD: Final = "dead-letters/~2F/shop.dead-letters/"
+COLLECTOR: Final = "from django.core.management import call_command; call_command('collect')"
+QUEUE: Final = "queues/demo/payments/"
+DEAD: Final = "dead-letters/demo/emails.dead/"
 
 PAGES: Final[Mapping[str, str]] = {
     "overview": "",
@@ -40,8 +40,8 @@ PAGES: Final[Mapping[str, str]] = {
     "queue-consumers": f"{QUEUE}consumers/",
     "queue-setup": f"{QUEUE}setup/",
     "queue-messages": f"{QUEUE}messages/",
-    "queue-messages-searched": f"{QUEUE}messages/?search=customer%3Dc-1*",
-    "move-messages": f"{DEAD}redrive/?of_queue=1&search=customer%3Dc-1*&to_queue=payments",
+    "queue-messages-searched": f"{QUEUE}messages/?search=order%3D5*",
+    "move-messages": f"{DEAD}redrive/?of_queue=1&search=TimeoutError&to_queue=emails",
     "publish": f"{QUEUE}publish/",
     "purge": f"{QUEUE}purge/",
     "history": f"{QUEUE}history/",
@@ -83,7 +83,7 @@ PAGES: Final[Mapping[str, str]] = {
     "notification-log": "settings/channels/log/",
     "webhook": "settings/channels/add/webhook/",
     "search": "search/?q=pay",
-    "message-search": "search/messages/?search=customer%3Dc-42*",
+    "message-search": "search/messages/?search=4711",
     "styleguide": "/styleguide/",
     "tokens": "/account/tokens/",
     "second-factor": "/account/second-factor/",
@@ -199,7 +199,8 @@ def main() -> int:
             cluster.start()
             console.prepare()
             console.start()
-            with Shop([node.amqp for node in cluster.config.nodes]), sync_playwright() as playwright:
+            with console.beside(COLLECTOR), sync_playwright() as playwright:
+                console.manage("demo", "start")
                 time.sleep(options.settle)
                 browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
                 for problem in shoot(browser, console, options.out, only, options.language):

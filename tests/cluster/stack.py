@@ -31,6 +31,7 @@ START: Final = PATIENCE
 FRESH: Final = 120.0
 """Seconds after which somebody signs in anew: what destroys data asks for the password after five minutes."""
 ADMIN: Final = ("admin", "a password for tests alone")
+RUN: Final = (sys.executable, "manage.py", "run")
 
 
 class Run:
@@ -41,7 +42,7 @@ class Run:
         home: Path,
         amqp: int,
         http: int,
-        command: Sequence[str] = (sys.executable, "manage.py", "run"),
+        command: Sequence[str] = RUN,
         cwd: Path = PROJECT_ROOT,
         /,
         **env: str,
@@ -147,11 +148,11 @@ class Person:
 class Stack:
     """Nodes, web, worker and beat under one supervisor, on free ports."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, command: Sequence[str] = RUN) -> None:
         self.home = home
         base, http = free_base(3), free_port()
         self.url = f"http://localhost:{http}"
-        self.run = Run(home, base, http, MQ_ADMIN_PASSWORD=ADMIN[1])
+        self.run = Run(home, base, http, command, MQ_ADMIN_PASSWORD=ADMIN[1])
         self.run.wait_until_up()
         self.cluster = KeptCluster(home, base=base)
         self._person: Person | None = None

@@ -49,6 +49,8 @@ PLANNED: Final[dict[str, dict[str, Any]]] = {
     "keep-history": {**HELLO, "keep": False},
     "remove-node": {"node": "node1"},
     "upgrade": {},
+    "start-demo": {},
+    "stop-demo": {},
     "set-vhost": {"vhost": "shop", "limits": {"max-queues": 5, "max-connections": None}},
     "set-broker-user": {"user": "new", "tags": [], "new": True, "password": "canary-1"},
     "disable-broker-user": {"user": "guest"},

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -21,9 +22,11 @@ from brokers.adapters.base import NotFound, Queue, Refused
 from brokers.adapters.histories import Caps
 from brokers.adapters.topology import Exchange, Policy
 from brokers.backups.archive.runner import open_archiver, settings_of, switch_on
+from brokers.demo import shop, traffic
 from brokers.engine.config import ClusterConfig
 from brokers.models import Backup, Cluster
 from brokers.operations import KINDS, export, move_way, redrive
+from brokers.operations.access import vhost_of
 from brokers.operations.protection import schedule_of
 from brokers.operations.retention import kept
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
@@ -32,7 +35,7 @@ from tests.peers.trial import COUNT, VHOST, Trial
 
 NOT_BY_RABBITMQ: Final = {
     *("add-node", "automatic-balance", "kill", "one-node-a-machine", "remove-node", "restart", "upgrade"),
-    *("discard-delayed", "recovery", "release-delayed", "set-archive"),
+    *("discard-delayed", "recovery", "release-delayed", "set-archive", "start-demo", "stop-demo"),
 }
 REFUSED: Final = {
     # Two are for RabbitMQ; the others take several machines (tests/cluster/test_machines.py, test_upgrades.py).
@@ -590,6 +593,16 @@ def _(on: Trial) -> None:
 def _(on: Trial) -> None:
     on.do(every=60)
     assert schedule_of(on.row).every == 60
+
+
+@example("start-demo", "stop-demo")
+def _(on: Trial) -> None:
+    with shop.running(partial(traffic.connect, on.adapter)):
+        backup = on.do()["backup"]
+        assert on.adapter.queue(shop.VHOST, shop.PAYMENTS).consumers
+        on.do("stop-demo")
+    assert vhost_of(on.adapter, shop.VHOST) is None
+    assert not Backup.objects.filter(name=backup).exists()
 
 
 @example("set-retention")

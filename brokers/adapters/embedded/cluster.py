@@ -180,7 +180,9 @@ class EmbeddedCluster(Cluster):
     def retained(self) -> Retained:
         return EmbeddedRetained(self._call)
 
-    def connector(self, but: str = "", vhost: str = "/") -> Callable[[], AmqpClient]:
+    def connector(
+        self, but: str = "", vhost: str = "/", connection_name: str = ""
+    ) -> Callable[[], AmqpClient]:
         config = self._config()
         try:
             password = config.console_password()
@@ -190,7 +192,7 @@ class EmbeddedCluster(Cluster):
         if not nodes:
             text = _("the console signs in at nodes of its own machine alone, and has none there but %s")
             raise Refused(text % but)
-        return lambda: first_of(partial(_client_at, node, password, vhost) for node in nodes)
+        return lambda: first_of(partial(_client_at, node, password, vhost, connection_name) for node in nodes)
 
     def signal_refusal(self, node: Node, fault: Fault) -> str:
         if node.pid is not None and node_name(self._home, node.pid) == node.name:
@@ -216,14 +218,14 @@ class EmbeddedCluster(Cluster):
             raise kind(translatable(error.text)) from error
 
 
-def _client_at(node: NodeConfig, password: str, vhost: str) -> AmqpClient:
+def _client_at(node: NodeConfig, password: str, vhost: str, connection_name: str) -> AmqpClient:
     """On loopback, where the console is let in, whatever address others know the node by."""
     try:
         sock = socket.create_connection((LOOPBACK, node.amqp), CONNECT_TIMEOUT)
     except OSError as error:
         raise ClusterUnavailable(f"{node.name}: {error}") from error
     client = AmqpClient(sock, node.name)
-    client.open(CONSOLE, password, vhost)
+    client.open(CONSOLE, password, vhost, connection_name)
     return client
 
 

@@ -228,10 +228,17 @@ class RabbitMQCluster(Cluster):
         with understood():
             return amqp_addresses(self._settings.urls, overview["listeners"])
 
-    def connector(self, but: str = "", vhost: str = "/") -> Callable[[], AmqpClient]:
+    def connector(
+        self, but: str = "", vhost: str = "/", connection_name: str = ""
+    ) -> Callable[[], AmqpClient]:
         settings = self._settings
         return partial(
-            amqp_client.connect, self._addresses_of_others(but), settings.user, settings.password, vhost
+            amqp_client.connect,
+            self._addresses_of_others(but),
+            settings.user,
+            settings.password,
+            vhost,
+            connection_name,
         )
 
     def _addresses_of_others(self, but: str) -> tuple[str, ...]:

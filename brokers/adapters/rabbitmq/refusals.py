@@ -18,6 +18,7 @@ REFUSALS: Final[Mapping[Capability, str]] = {
         "RabbitMQ does not tell which messages were settled. So there is no continuous archive, and a backup holds "
         "all that came into the queues whose history is kept, and into streams"
     ),
+    "demo": _("The demo runs only on the embedded cluster. Switch to that cluster to start it."),
     "drill": _(
         "A drill takes the leader of a queue away on purpose, which RabbitMQ's management API can't do. Let this "
         "console run RabbitMQ's commands (Settings, Clusters)"

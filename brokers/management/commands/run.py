@@ -21,6 +21,7 @@ class Command(BaseCommand):
 
     help = __doc__
     requires_system_checks = ()
+    stealth_options = ("demo",)
 
     def handle(self, *args: Any, **options: Any) -> None:
         wanted = Options(
@@ -32,6 +33,7 @@ class Command(BaseCommand):
             http_port=settings.MQ_HTTP_PORT,
             database=str(settings.DATABASES["default"]["NAME"]),
             tasks_queue=settings.CELERY_TASK_DEFAULT_QUEUE,
+            demo=options.get("demo", False),
         )
         try:
             run_stack(wanted, self._say)

@@ -6,6 +6,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
+from brokers.demo import traffic
 from brokers.management.common import until_stopped
 from monitoring.collector import runner
 
@@ -19,4 +20,6 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
-        until_stopped(runner.run)
+        # Every deployment runs a collector, so hosting the demo's clients here needs no additional service.
+        with traffic.serving():
+            until_stopped(runner.run)

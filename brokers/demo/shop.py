@@ -1,0 +1,262 @@
+"""The demo shop's topology and applications. Each application is an ordinary AMQP client in its own thread.
+
+::
+
+    checkout -> orders -> order-service -+-> payments -> payments-worker-1, -2 -> shipping -> warehouse
+                                         +-> emails -> mailer -> emails.retry (delayed) -> emails
+                                                              -> emails.dead
+
+The content and the outcome of an order depend only on its number, so every demo tells the same story.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import operator
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+
+from brokers.adapters.amqp_client import AmqpClient, DeliveredMessage
+from brokers.adapters.base import ClusterError, NotNow
+from brokers.engine.core.amqp import methods
+from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+
+logger = logging.getLogger(__name__)
+
+Connect = Callable[[str], AmqpClient]
+"""Opens a connection to the demo's virtual host under the given connection name. Raises ``ClusterError``."""
+Handler = Callable[[AmqpClient, DeliveredMessage], bool]
+"""Processes one message and returns True to acknowledge it or False to reject it."""
+
+VHOST: Final = "demo"
+EXCHANGE: Final = "shop"
+RETRY_EXCHANGE: Final = "emails.retry"
+
+ORDERS: Final = "orders"
+PAYMENTS: Final = "payments"
+SHIPPING: Final = "shipping"
+EMAILS: Final = "emails"
+DEAD_EMAILS: Final = "emails.dead"
+INVOICES: Final = "invoices"
+
+SEEDED_ORDERS: Final = range(4601, 4801)
+"""Order numbers that are published at the start, so that no page is empty."""
+FEATURED_ORDER: Final = 4711
+"""The order that the first suggested step searches for. Its confirmation email always times out."""
+MAX_ORDERS_PER_S: Final = 12
+"""Upper bound of the order rate, which varies between 5 and 11 per second."""
+RETRY_DELAYS_MS: Final = (2000, 5000)
+SMTP_TIMEOUT: Final = "TimeoutError: smtp.example.com did not respond within 30 s"
+
+_POLL_INTERVAL_S: Final = 0.5
+_RECONNECT_DELAY_S: Final = 1.0
+_PREFETCH: Final = 10
+_PRODUCTS: Final = (("espresso-beans", 14.5), ("pour-over-kit", 39.0), ("mug", 9.9), ("grinder", 89.0))
+_LIMITS: Final = {"x-max-length": 100_000, "x-retention-bytes": 32 << 20}
+"""Arguments of every queue. They bound the disk usage of a demo that is left running."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Queue:
+    bindings: Mapping[str, str] = field(default_factory=dict)
+    """Routing key by exchange name."""
+    arguments: Mapping[str, object] = field(default_factory=dict)
+
+
+QUEUES: Final = {
+    ORDERS: _Queue({EXCHANGE: "order.*"}),
+    PAYMENTS: _Queue({EXCHANGE: "payment.requested"}),
+    SHIPPING: _Queue({EXCHANGE: "payment.captured"}),
+    EMAILS: _Queue(
+        {EXCHANGE: "email.*", RETRY_EXCHANGE: "email.*"},
+        {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": DEAD_EMAILS},
+    ),
+    DEAD_EMAILS: _Queue(),
+    # No application uses this queue, so it stays deleted until the user restores it.
+    INVOICES: _Queue(),
+}
+
+
+def set_up(client: AmqpClient) -> None:
+    """Declare the topology and publish the initial orders and invoices. Raises ``ClusterError``."""
+    client.confirm()
+    _declare(client, *QUEUES)
+    for number in SEEDED_ORDERS:
+        order = _order(number)
+        _publish(client, EXCHANGE, "order.created", order)
+        invoice = {"invoice": f"INV-{number}", "order": number, "total": order["total"], "currency": "EUR"}
+        _publish(client, "", INVOICES, invoice)
+    _wait_for_confirms(client)
+
+
+@contextmanager
+def running(connect: Connect, first_order: int = SEEDED_ORDERS.stop) -> Iterator[None]:
+    """Run the shop's applications for the duration of the ``with`` block. They reconnect after any failure."""
+    stop = threading.Event()
+
+    def consumer(queue: str, handle: Handler, work_s: float) -> Callable[[AmqpClient], None]:
+        return partial(_consume, queue, handle, work_s, stop)
+
+    applications = {
+        "checkout": partial(_check_out, iter(range(first_order, 2**63)), stop),
+        "order-service": consumer(ORDERS, _process_order, 0.005),
+        # Together the workers handle about 4 payments per second, half of what arrives. The second one is slow
+        # enough for the console to flag it (see SLOW_AFTER).
+        "payments-worker-1": consumer(PAYMENTS, _capture_payment, 0.25),
+        "payments-worker-2": consumer(PAYMENTS, _capture_payment, 25.0),
+        "mailer": consumer(EMAILS, _send_email, 0.005),
+        "warehouse": consumer(SHIPPING, lambda client, message: True, 0.05),
+    }
+    threads = [
+        threading.Thread(target=_run, args=(name, application, connect, stop), name=name, daemon=True)
+        for name, application in applications.items()
+    ]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+
+
+def _run(
+    name: str, application: Callable[[AmqpClient], None], connect: Connect, stop: threading.Event
+) -> None:
+    last_error = ""
+    while not stop.is_set():
+        try:
+            with closing(connect(name)) as client:
+                client.confirm()
+                application(client)
+        except ClusterError as error:
+            # An outage would otherwise log the same line every second.
+            if str(error) != last_error:
+                last_error = str(error)
+                logger.info("demo application %s will reconnect: %s", name, error)
+            stop.wait(_RECONNECT_DELAY_S)
+
+
+def _check_out(numbers: Iterator[int], stop: threading.Event, client: AmqpClient) -> None:
+    while True:
+        now = time.monotonic()
+        orders_per_s = 8 + 2 * math.sin(now / 17) + math.sin(now / 4)
+        if stop.wait(1 / orders_per_s):
+            return
+        _publish(client, EXCHANGE, "order.created", _order(next(numbers)))
+        _wait_for_confirms(client)
+
+
+def _consume(queue: str, handle: Handler, work_s: float, stop: threading.Event, client: AmqpClient) -> None:
+    _declare(client, queue)
+    client.consume(queue, _PREFETCH)
+    while not stop.is_set():
+        message = client.next(_POLL_INTERVAL_S)
+        if message is None:
+            client.beat()
+            continue
+        if stop.wait(work_s):
+            return
+        try:
+            is_processed = handle(client, message)
+        except (ValueError, LookupError, TypeError, RecursionError) as error:
+            # Users can publish anything to these queues from the console.
+            logger.info("demo queue %s rejects a message that it cannot parse: %r", queue, error)
+            is_processed = False
+        _wait_for_confirms(client)
+        if is_processed:
+            client.ack([message.tag])
+        else:
+            client.reject(message.tag)
+
+
+def _process_order(client: AmqpClient, message: DeliveredMessage) -> bool:
+    order = json.loads(message.body)
+    number = order["order"]
+    payment = {"order": number, "amount": order["total"], "currency": "EUR"}
+    email = {"order": number, "to": f"{order['customer']}@example.com", "template": "order-confirmation"}
+    _publish(client, EXCHANGE, "payment.requested", payment)
+    _publish(client, EXCHANGE, "email.confirmation", email)
+    return True
+
+
+def _capture_payment(client: AmqpClient, message: DeliveredMessage) -> bool:
+    _publish(client, EXCHANGE, "payment.captured", json.loads(message.body))
+    return True
+
+
+def _send_email(client: AmqpClient, message: DeliveredMessage) -> bool:
+    """Send an email. Retry a failure through the delayed exchange, then reject it into the dead-letter queue."""
+    email = json.loads(message.body)
+    properties = decode_properties(message.header)
+    headers = properties.headers or {}
+    error = _email_error(operator.index(email["order"]))
+    # The mail server has recovered by the time an operator redrives a message. The other errors are permanent.
+    if not error or (error == SMTP_TIMEOUT and "x-redriven-from" in headers):
+        return True
+    retries = headers.get("x-retries", 0)
+    if not isinstance(retries, int) or retries not in range(len(RETRY_DELAYS_MS)):
+        return False
+    retry_headers = {"x-exception": error, "x-retries": retries + 1, "x-delay": RETRY_DELAYS_MS[retries]}
+    header = encode_header(replace(properties, headers=retry_headers, user_id=None), len(message.body))
+    client.publish(RETRY_EXCHANGE, "email.confirmation", header, message.body, b"")
+    return True
+
+
+def _email_error(order: int) -> str:
+    """Return the exception that the confirmation email of ``order`` raises, or an empty string if it succeeds."""
+    if order % 10 == FEATURED_ORDER % 10:
+        return SMTP_TIMEOUT
+    if order % 29 == 0:
+        return "SMTPRecipientsRefused: 550 mailbox does not exist"
+    if order % 47 == 0:
+        return "KeyError: 'first_name' in template order-confirmation"
+    return ""
+
+
+def _order(number: int) -> dict[str, Any]:
+    generator = random.Random(number)  # noqa: S311  sample data
+    product, price = generator.choice(_PRODUCTS)
+    quantity = generator.randint(1, 3)
+    return {
+        "order": number,
+        "customer": f"c-{generator.randint(100, 999)}",
+        "items": [{"product": product, "quantity": quantity, "price": price}],
+        "total": round(price * quantity, 2),
+    }
+
+
+def _declare(client: AmqpClient, *queues: str) -> None:
+    delayed = methods.ExchangeDeclare(
+        RETRY_EXCHANGE, "x-delayed-message", durable=True, arguments={"x-delayed-type": "topic"}
+    )
+    for exchange in (methods.ExchangeDeclare(EXCHANGE, "topic", durable=True), delayed):
+        client.call(exchange, methods.ExchangeDeclareOk)
+    for name in queues:
+        client.declare(name, {**_LIMITS, **QUEUES[name].arguments})
+        for source, routing_key in QUEUES[name].bindings.items():
+            client.call(methods.QueueBind(name, source, routing_key), methods.QueueBindOk)
+
+
+def _publish(client: AmqpClient, exchange: str, routing_key: str, payload: Mapping[str, Any]) -> None:
+    body = json.dumps(payload).encode()
+    properties = BasicProperties(
+        content_type="application/json", delivery_mode=2, correlation_id=f"order-{payload['order']}"
+    )
+    client.publish(exchange, routing_key, encode_header(properties, len(body)), body, b"")
+
+
+def _wait_for_confirms(client: AmqpClient) -> None:
+    """Wait for all outstanding publisher confirms. Raises ``NotNow`` if a message was nacked or unroutable."""
+    failures = sorted(set(client.outcomes().values()) - {"confirmed"})
+    if failures:
+        raise NotNow(f"a demo message was not confirmed: {', '.join(failures)}")

@@ -1,0 +1,66 @@
+"""The ``demo`` command. See docs/demo.md."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.conf import settings
+from django.core.management import call_command
+from django.core.management.base import CommandError
+
+from brokers.management.common import ClusterCommand, finish
+from brokers.models import Cluster, Demo
+from brokers.operations import runner
+from brokers.operations.demo import StartDemo, StopDemo
+from brokers.supervisor.home import HomeLock
+
+
+class Command(ClusterCommand):
+    help = (
+        "Run a demo shop that sends real AMQP traffic through its own virtual host. Without an action, also "
+        "start the broker and the console if they are not running."
+    )
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        super().add_arguments(parser)
+        parser.add_argument(
+            "action",
+            nargs="?",
+            choices=["start", "stop"],
+            help="start: start the demo in a running console; stop: stop the demo and delete its data",
+        )
+        parser.add_argument(
+            "--force", action="store_true", help="stop: also delete queues that the demo did not create"
+        )
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        if options["action"] is None and HomeLock.holder(settings.MQ_HOME) is None:
+            call_command("run", demo=True, stdout=options.get("stdout"))
+        else:
+            super().handle(*args, **options)
+
+    def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
+        if options["action"] == "stop":
+            self._stop(cluster, options)
+        else:
+            self._start(cluster, options)
+
+    def _start(self, cluster: Cluster, options: dict[str, Any]) -> None:
+        if Demo.objects.filter(cluster=cluster, started__isnull=False).exists() and not options["json"]:
+            # Raises ClusterError if the broker is not running, in which case the demo is not running either.
+            cluster.adapter().snapshot()
+            self.stdout.write("The demo is already running.")
+        else:
+            finish(self, runner.order(StartDemo(), cluster, {}), options["json"])
+        if not options["json"]:
+            self.stdout.write("Open the console's overview page and follow the five suggested steps.")
+
+    def _stop(self, cluster: Cluster, options: dict[str, Any]) -> None:
+        kind = StopDemo()
+        plan = kind.plan(cluster, cluster.adapter(), {})
+        if plan.refusal:
+            raise CommandError(plan.refusal)
+        if plan.warnings and not options["force"]:
+            raise CommandError("\n".join((*plan.warnings, "Nothing was changed. To proceed, add --force.")))
+        finish(self, runner.confirm(kind, cluster, plan), options["json"])

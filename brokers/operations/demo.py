@@ -1,0 +1,180 @@
+"""Operations that start the demo shop and remove it again. See docs/demo.md."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import closing
+from typing import Any, ClassVar, Final
+
+from django.db import IntegrityError, transaction
+from django.utils import timezone
+
+from brokers import models
+from brokers.adapters.base import Capability, Cluster, ClusterError, Refused
+from brokers.backups import deletion
+from brokers.backups.store import Store
+from brokers.demo import shop, traffic
+from brokers.operations import runner, worker
+from brokers.operations.access import vhost_of
+from brokers.operations.backup import BackUp
+from brokers.operations.base import MANAGE, Impossible, Kind, Params, Plan, Report
+from brokers.operations.parameters import takes
+from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import gettext_lazy, gettext_noop, joined
+
+TRAFFIC_TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.2
+
+
+class DemoKind(Kind):
+    """Base class of the demo operations. They create and delete a virtual host, so they are for administrators."""
+
+    parameters = takes()
+    permission = MANAGE
+    needs: ClassVar[Capability | None] = "demo"
+
+
+class StartDemo(DemoKind):
+    """Creates the demo's virtual host, messages and backup, and succeeds once its applications are consuming."""
+
+    name: ClassVar[str] = "start-demo"
+    title = gettext_lazy("Start demo")
+    said = gettext_noop("The demo is running in the virtual host %(vhost)s.")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
+        if models.Demo.objects.filter(cluster=row).exists():
+            raise Impossible(_("The demo has already been started. Stop it before you start it again."))
+        _check_vhost_is_unused(cluster)
+        lines = (
+            _("Creates the virtual host %(vhost)s with the exchanges and queues of a small online shop.")
+            % {"vhost": shop.VHOST},
+            _("Runs six AMQP clients that process about eight orders per second until you stop the demo."),
+            _("Saves a backup of the queue %(queue)s in %(store)s.")
+            % {"queue": shop.INVOICES, "store": Store().url},
+        )
+        warning = _(
+            "The demo's queues raise real alerts. Any notification routes that you have set up apply to them."
+        )
+        return Plan(lines, (warning,), params={"cluster": row.slug})
+
+    def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
+        _check_vhost_is_unused(cluster)
+        # The row comes first: if this process dies, "Stop demo" can remove whatever exists by then.
+        try:
+            with transaction.atomic():
+                demo = models.Demo.objects.create(cluster=models.Cluster.objects.get(slug=params["cluster"]))
+        except IntegrityError:
+            raise Refused(
+                _("The demo has already been started. Stop it before you start it again.")
+            ) from None
+        try:
+            self._set_up(cluster, demo, report)
+        except ClusterError as error:
+            try:
+                _remove(cluster, demo)
+            except ClusterError as cleanup_error:
+                advice = _("Stop the demo to remove what it has created.")
+                raise Refused(joined("; ", (str(error), str(cleanup_error), advice))) from error
+            raise
+        return {"vhost": shop.VHOST, "backup": demo.backup_name}
+
+    def _set_up(self, cluster: Cluster, demo: models.Demo, report: Report) -> None:
+        report(10, _("Creating queues and messages"))
+        cluster.administration().set_vhost(shop.VHOST, "Created by the mqconsole demo", [traffic.VHOST_TAG])
+        with closing(traffic.connect(cluster, "demo-setup")) as client:
+            shop.set_up(client)
+        report(40, _("Saving a backup"))
+        _back_up_invoices(demo)
+        report(70, _("Waiting for the demo's clients"))
+        _update(demo, started=timezone.now())
+        deadline = time.monotonic() + TRAFFIC_TIMEOUT_S
+        while not cluster.queue(shop.VHOST, shop.PAYMENTS).consumers:
+            if time.monotonic() > deadline:
+                raise Refused(
+                    _(
+                        "The demo's clients did not connect within %(seconds)d s. They run in the collector "
+                        "process: check that it is running, then start the demo again."
+                    )
+                    % {"seconds": TRAFFIC_TIMEOUT_S}
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+
+class StopDemo(DemoKind):
+    """Stops the demo's applications and deletes its virtual host and its backup."""
+
+    name: ClassVar[str] = "stop-demo"
+    title = gettext_lazy("Stop demo")
+    irreversible = True
+    said = gettext_noop("Stopped the demo and removed its data.")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
+        demo = _demo_of(row.slug)
+        lines = [_("Stops the demo's AMQP clients.")]
+        warnings = []
+        foreign_queues: list[str] = []
+        if traffic.demo_vhost(cluster) is not None:
+            lines.append(
+                _("Deletes the virtual host %(vhost)s with all of its exchanges, queues and messages.")
+                % {"vhost": shop.VHOST}
+            )
+            names = {queue.name for queue in cluster.snapshot().queues if queue.vhost == shop.VHOST}
+            if foreign_queues := sorted(names - shop.QUEUES.keys()):
+                warnings.append(
+                    _("This also deletes queues that the demo did not create: %(queues).500s")
+                    % {"queues": ", ".join(foreign_queues)}
+                )
+        if demo.backup is not None:
+            lines.append(_("Deletes the backup %(name)s.") % {"name": demo.backup_name})
+        lines.append(_("Keeps the audit log and the history of operations, events, alerts and metrics."))
+        return Plan(tuple(lines), tuple(warnings), {"foreign_queues": foreign_queues}, {"cluster": row.slug})
+
+    def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
+        _remove(cluster, _demo_of(params["cluster"]))
+        return {"vhost": shop.VHOST}
+
+
+def _demo_of(cluster_slug: str) -> models.Demo:
+    demo = models.Demo.objects.filter(cluster__slug=cluster_slug).first()
+    if demo is None:
+        raise Impossible(_("The demo is not running."))
+    return demo
+
+
+def _check_vhost_is_unused(cluster: Cluster) -> None:
+    if vhost_of(cluster, shop.VHOST) is not None:
+        raise Impossible(
+            _(
+                "The demo needs the virtual host %(vhost)s, which already exists. Delete it under Settings first."
+            )
+            % {"vhost": shop.VHOST}
+        )
+
+
+def _update(demo: models.Demo, **changes: Any) -> None:
+    if not models.Demo.objects.filter(pk=demo.pk).update(**changes):
+        raise Refused(_("The demo was stopped while it was starting."))
+    for name, value in changes.items():
+        setattr(demo, name, value)
+
+
+def _back_up_invoices(demo: models.Demo) -> None:
+    params: Params = {"queues": [[shop.VHOST, shop.INVOICES]]}
+    operation = runner.order(BackUp(), demo.cluster, params, reason="Demo")
+    _update(demo, backup_name=operation.params["name"])
+    worker.run_to_completion(operation)
+    if operation.state != models.Operation.State.DONE:
+        raise Refused(operation.error or _("The demo's backup was canceled."))
+
+
+def _remove(cluster: Cluster, demo: models.Demo) -> None:
+    """Delete everything that the demo created. Safe to repeat after a failure. Raises ``ClusterError``."""
+    has_vhost = traffic.demo_vhost(cluster) is not None
+    # The backup goes before the virtual host: deleting it fails during a restore, which would recreate queues.
+    if (backup := demo.backup) is not None:
+        deletion.delete(backup, force=True)
+    if has_vhost:
+        cluster.administration().delete_vhost(shop.VHOST)
+    # The row goes last, so that the console offers "Stop demo" until nothing is left.
+    demo.delete()

@@ -1,0 +1,159 @@
+"""Follow the README and the demo's five steps as a new user does: ``make demo``, then a browser."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from brokers.demo import shop
+from brokers.supervisor.child import PROJECT_ROOT
+from brokers.supervisor.home import HomeLock
+from brokers.views.client_snippets import first_message
+from tests.cluster.stack import ADMIN, Stack
+from tests.patience import PATIENCE
+
+
+@pytest.fixture(scope="module")
+def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
+    with closing(Stack(tmp_path_factory.mktemp("demo") / "home", ("make", "demo"))) as stack:
+        yield stack
+        # make does not forward SIGINT. A terminal sends it to the whole process group.
+        supervisor = HomeLock.holder(stack.home)
+        assert supervisor is not None
+        os.kill(supervisor.pid, signal.SIGINT)
+        assert stack.run.process.wait(PATIENCE) == 0
+
+
+def run_demo_command(stack: Stack, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-m", "mqconsole", "demo", *arguments],
+        cwd=PROJECT_ROOT,
+        env={**os.environ, "MQ_HOME": str(stack.home)},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+
+
+@pytest.fixture
+def overview(stack: Stack, page: Page) -> Page:
+    """The overview page of a running demo, signed in as the administrator."""
+    result = run_demo_command(stack)
+    assert result.returncode == 0, result.stderr
+    page.goto(stack.url)
+    page.locator("[name=username]").fill(ADMIN[0])
+    page.locator("[name=password]").fill(ADMIN[1])
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", name="Demo shop")).to_be_visible()
+    return page
+
+
+def confirm(page: Page, button: str) -> None:
+    """Type the name that the open form asks for, give a reason, and submit it."""
+    form = page.locator("form.act")
+    expect(form.locator(".plan li").first).to_be_visible()
+    typed = form.locator("[name=typed]")
+    typed.fill(typed.get_attribute("data-must-be") or "")
+    form.locator("[name=reason]").fill("Trying the demo")
+    form.get_by_role("button", name=button).click()
+
+
+def vhost_names(stack: Stack) -> list[str]:
+    return [vhost["name"] for vhost in stack.cluster.control.call("list_vhosts")]
+
+
+def test_the_five_suggested_steps(stack: Stack, overview: Page) -> None:
+    page, steps = overview, overview.locator(".demo-steps > li")
+    assert "follow the five steps" in stack.run.printed.read_text()
+
+    page.get_by_role("link", name="Show consumers").click()
+    expect(page.get_by_role("row", name="payments-worker-2")).to_contain_text("slow")
+    expect(page.get_by_role("row", name="payments-worker-1")).to_contain_text("working")
+
+    page.goto(stack.url)
+    page.get_by_role("link", name="Search messages").click()
+    expect(page.get_by_role("row", name="order.created")).to_contain_text("order-service")
+
+    def is_dead_lettered() -> bool:
+        page.reload()
+        return page.get_by_role("row", name="dead-lettered").count() == 1
+
+    stack.cluster.wait_for(is_dead_lettered, "the featured order's email is dead-lettered")
+
+    page.goto(stack.url)
+    page.get_by_role("link", name="Show dead letters").click()
+    groups = page.locator("#dead-letter-groups tbody tr")
+    expect(groups).to_have_count(3)
+    groups.filter(has_text="TimeoutError").get_by_text("Redrive…").click()
+    page.get_by_role("dialog").get_by_role("button", name="Redrive").click()
+    page.wait_for_url("**/operations/*/")
+    page.goto(stack.url)
+    expect(steps.nth(2).locator(".demo-result")).to_be_visible()
+    (redrive,) = stack.rows("select id from brokers_operation where kind = 'redrive'")
+    result = stack.operation(redrive["id"])["result"]
+    assert result["done"] > 0
+    assert not result["came_back"]
+
+    pids = {name: stack.pid(name) for name in stack.cluster.names}
+    page.get_by_role("link", name="Run drill…").click()
+    confirm(page, "Begin the drill")
+    page.wait_for_url("**/operations/*/")
+    page.goto(stack.url)
+    expect(steps.nth(3).locator(".demo-result")).to_contain_text(re.compile(r"Unavailable for .*; 0 of "))
+    assert sum(stack.pid(name) != pid for name, pid in pids.items()) == 1
+
+    page.get_by_role("button", name="Delete queue…").click()
+    confirm(page, "Delete")
+    expect(page.get_by_role("dialog")).to_be_hidden()
+    page.goto(stack.url)
+    page.get_by_role("link", name="Restore queue…").click()
+    confirm(page, "Restore")
+    page.wait_for_url("**/operations/*/")
+    page.goto(stack.url)
+    expect(steps.nth(4).locator(".demo-result")).to_contain_text("200 messages")
+    stack.cluster.wait_for(
+        lambda: stack.cluster.queue(shop.INVOICES, shop.VHOST)["messages"] == len(shop.SEEDED_ORDERS),
+        "the invoices are restored",
+    )
+
+
+def test_traffic_resumes_after_the_collector_is_killed(stack: Stack, overview: Page) -> None:
+    stack.kill("collector")
+    backlog = stack.cluster.queue(shop.PAYMENTS, shop.VHOST)["messages"]
+    stack.cluster.wait_for(
+        lambda: stack.cluster.queue(shop.PAYMENTS, shop.VHOST)["messages"] > backlog + 20, "payments grows"
+    )
+
+
+def test_stop_removes_everything_and_the_button_starts_it_again(stack: Stack, overview: Page) -> None:
+    page = overview
+    page.get_by_role("button", name="Stop demo…").click()
+    page.get_by_role("button", name="Stop demo", exact=True).click()
+    expect(page.get_by_role("heading", name="Try the demo")).to_be_visible()
+    assert vhost_names(stack) == ["/"]
+    assert not list((stack.home / "backups").iterdir())
+    assert not stack.rows("select * from brokers_backup")
+
+    page.get_by_role("button", name="Start demo…").click()
+    page.get_by_role("button", name="Start demo", exact=True).click()
+    expect(page.locator(".demo-steps > li")).to_have_count(5)
+    assert run_demo_command(stack, "stop").returncode == 0
+    assert vhost_names(stack) == ["/"]
+
+
+def test_readme_example_and_first_screen_snippet_work_together(stack: Stack) -> None:
+    (example,) = re.findall(r"```python\n(.*?)```", (PROJECT_ROOT / "README.md").read_text(), re.DOTALL)
+    assert "localhost:5672" in example
+    snippet = first_message(f"127.0.0.1:{stack.ports[0]}")[0].code
+    for code in (example.replace(":5672", f":{stack.ports[0]}"), snippet):
+        subprocess.run([sys.executable, "-c", code], check=True, timeout=PATIENCE)
+    stack.cluster.wait_for(lambda: stack.cluster.queue("hello")["messages"] == 2, "both messages arrive")
+    stack.cluster.control.call("delete_queue", {"vhost": "/", "name": "hello"})

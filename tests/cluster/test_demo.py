@@ -1,0 +1,98 @@
+"""The demo operations never touch data that the demo did not create, and clean up after a failed start."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from brokers.adapters.base import Cluster as Adapter
+from brokers.adapters.base import NotFound
+from brokers.demo import shop, traffic
+from brokers.models import Backup, Demo
+from brokers.models import Cluster as ClusterRow
+from brokers.operations import demo
+from brokers.operations.access import vhost_of
+from tests.cluster.harness import Cluster
+from tests.patience import until
+
+
+@pytest.fixture
+def adapter(db: None, cluster: Cluster, settings: Any, tmp_path: Path) -> Adapter:
+    settings.MQ_HOME = cluster.config.home
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
+    return ClusterRow.objects.get(slug="local").adapter()
+
+
+@pytest.fixture
+def started(adapter: Adapter) -> Iterator[None]:
+    with shop.running(partial(traffic.connect, adapter)):
+        call_command("demo", "start")
+        yield
+
+
+def test_start_refuses_an_existing_virtual_host(adapter: Adapter) -> None:
+    adapter.administration().set_vhost(shop.VHOST)
+    with pytest.raises(CommandError, match="already exists"):
+        call_command("demo", "start")
+    assert not Demo.objects.exists()
+    assert vhost_of(adapter, shop.VHOST) is not None
+
+
+def test_start_fails_and_cleans_up_without_a_collector(
+    adapter: Adapter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(demo, "TRAFFIC_TIMEOUT_S", 0.0)
+    with pytest.raises(CommandError, match="collector"):
+        call_command("demo", "start")
+    assert vhost_of(adapter, shop.VHOST) is None
+    assert not Demo.objects.exists()
+    assert not Backup.objects.exists()
+    assert not list((tmp_path / "backups").iterdir())
+
+
+@pytest.mark.usefixtures("started")
+def test_a_recreated_virtual_host_is_neither_used_nor_deleted(adapter: Adapter) -> None:
+    adapter.administration().delete_vhost(shop.VHOST)
+    adapter.administration().set_vhost(shop.VHOST)
+    with pytest.raises(NotFound):
+        traffic.connect(adapter, "test")
+    call_command("demo", "stop")
+    assert vhost_of(adapter, shop.VHOST) is not None
+    assert not Demo.objects.exists()
+
+
+@pytest.mark.usefixtures("started")
+def test_stop_needs_force_to_delete_a_users_queue(adapter: Adapter) -> None:
+    adapter.topology().declare_queue(shop.VHOST, "mine")
+    until(lambda: any(queue.name == "mine" for queue in adapter.snapshot().queues), "the queue is listed")
+    with pytest.raises(CommandError, match="did not create: mine"):
+        call_command("demo", "stop")
+    assert Demo.objects.exists()
+    call_command("demo", "stop", "--force")
+    assert vhost_of(adapter, shop.VHOST) is None
+
+
+@pytest.mark.usefixtures("started")
+def test_consumers_survive_malformed_messages(adapter: Adapter) -> None:
+    bodies = (b"\xff", b"[]", b"{}", b'{"order": "%s"}', b"[" * 100_000)
+    client = traffic.connect(adapter, "test")
+    client.confirm()
+    for body in bodies:
+        assert client.send(shop.EMAILS, body, 60.0) == "confirmed"
+    client.close()
+
+    def count_rejected() -> int:
+        messages = traffic.connect(adapter, "test")
+        messages.consume(shop.DEAD_EMAILS, 1000)
+        dead_bodies = set()
+        while (message := messages.next(0.2)) is not None:
+            dead_bodies.add(message.body)
+        messages.close()
+        return len(dead_bodies.intersection(bodies))
+
+    until(lambda: count_rejected() == len(bodies), "every malformed message is dead-lettered")
