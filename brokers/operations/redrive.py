@@ -372,8 +372,8 @@ def choose(params: Params, letters: DeadLetters) -> tuple[dict[str, Any], list[s
         closed, empty = found.closed, "" if found.messages else _("The queue is empty.")
         end = found.end
         fixed["until"] = min(params.get("until") or end, end)
-        if groups and found.counted < found.messages and not closed:
-            # Not all have been told apart yet.
+        # The groups' totals are unusable if they are incomplete, or include messages newer than the preview.
+        if ((groups and found.counted < found.messages) or fixed["until"] < end) and not closed:
             fixed["count"] = letters.count(queue, chosen_of(fixed))[0]
         else:
             fixed["count"] = (

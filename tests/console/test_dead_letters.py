@@ -349,3 +349,11 @@ def test_the_command_can_only_look(letters: FakeLetters) -> None:
     assert json.loads(said[("--json",)]) == {"until": 8, "count": 3}
     assert not Operation.objects.exists()
     assert letters.calls == []
+
+
+@pytest.mark.parametrize(("groups", "expected"), [([], 6), (["bb"], 1)])
+def test_the_plan_does_not_count_messages_that_arrived_after_the_preview(
+    letters: FakeLetters, groups: list[str], expected: int
+) -> None:
+    params = {"vhost": "/", "name": "orders.dead", "groups": groups, "until": 6}
+    assert redrive.choose(params, letters)[0]["count"] == expected
