@@ -7,6 +7,7 @@ import os
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
@@ -133,7 +134,7 @@ TEMPLATES = [
 try:
     _database: dict[str, Any] = dict(
         dj_database_url.parse(
-            os.environ.get("DATABASE_URL") or f"sqlite:///{MQ_HOME / 'console.sqlite3'}",
+            os.environ.get("DATABASE_URL") or f"sqlite:///{quote(str(MQ_HOME / 'console.sqlite3'))}",
             # Under ASGI each request has a thread of its own: a connection kept for the thread would only leak.
             conn_max_age=0,
         )

@@ -38,6 +38,18 @@ def manage(home: Path, *args: str, **variables: str) -> subprocess.CompletedProc
     )
 
 
+def test_settings_survive_url_characters_in_the_path_and_foreign_celery_variables(tmp_path: Path) -> None:
+    home = tmp_path / "a#b?c%20d"
+    code = (
+        "from django.conf import settings; from mqconsole.celery import app; "
+        "print(settings.DATABASES['default']['NAME'], app.conf.broker_url, app.conf.result_backend)"
+    )
+    foreign = {"CELERY_BROKER_URL": "redis://127.0.0.1:1/0", "CELERY_RESULT_BACKEND": "redis://127.0.0.1:1/1"}
+    result = manage(home, "shell", "--no-imports", "--command", code, **foreign)
+    assert result.stdout.startswith(f"{home}/console.sqlite3 amqp://"), result.stderr
+    assert "redis" not in result.stdout
+
+
 @pytest.mark.parametrize(("raw", "value"), [("yes", True), ("1", True), ("off", False), ("", False)])
 def test_a_flag(monkeypatch: pytest.MonkeyPatch, raw: str, value: bool) -> None:
     monkeypatch.setenv("MQ_X", raw)
