@@ -6,8 +6,7 @@ filters let a timeout hide an assertion that failed just before it. See docs/tes
 
 from __future__ import annotations
 
-import subprocess
-from functools import cache, partial
+from functools import partial
 from typing import Final
 
 import pytest
@@ -18,17 +17,18 @@ from tests.tiers import INTEGRATION, selected_tier
 _HAS_REAL_FAILURE: Final = pytest.StashKey[bool]()
 
 
-@cache
-def _rerunnable_types() -> tuple[type[BaseException], ...]:
-    """Return the timeouts that allow a rerun.
+def _is_startup_timeout(error: BaseException) -> bool:
+    """Return whether ``error`` is a timeout that cannot be the symptom of a lost message.
 
-    The built-in ``TimeoutError`` is not among them: a socket read that times out may be waiting for a lost message.
+    That excludes socket reads, subprocesses and clicks: each of them may be waiting for a message or a confirm.
     """
     # Imported late, so that runs without failures do not pay for it.
     from pika.adapters.utils.connection_workflow import AMQPConnectorStackTimeout
     from playwright.sync_api import TimeoutError as PlaywrightTimeout
 
-    return ReadinessTimeout, subprocess.TimeoutExpired, PlaywrightTimeout, AMQPConnectorStackTimeout
+    if isinstance(error, PlaywrightTimeout):
+        return str(error).startswith(("BrowserType.launch", "Page.goto", "Page.reload"))
+    return isinstance(error, ReadinessTimeout | AMQPConnectorStackTimeout)
 
 
 def is_rerunnable(error: BaseException) -> bool:
@@ -37,10 +37,10 @@ def is_rerunnable(error: BaseException) -> bool:
     A timeout in a ``finally`` block or in ``__exit__`` replaces the exception that was propagating, so every
     exception in the chain must be a timeout too.
     """
-    if not isinstance(error, _rerunnable_types()):
+    if not _is_startup_timeout(error):
         return False
     earlier = error.__context__
-    while earlier is not None and isinstance(earlier, (*_rerunnable_types(), TimeoutError)):
+    while earlier is not None and (_is_startup_timeout(earlier) or isinstance(earlier, TimeoutError)):
         earlier = earlier.__context__
     return earlier is None
 

@@ -53,7 +53,8 @@ def teardown_raises(request):
     once(request.node.name + "teardown", request.param)
 
 def test_flaky_readiness(): once(1, ReadinessTimeout("no leader"))
-def test_flaky_subprocess(): once(2, subprocess.TimeoutExpired("javac", 1))
+def test_real_subprocess_timeout(): once(2, subprocess.TimeoutExpired("publisher", 1))
+def test_real_click_timeout(): once("click", PlaywrightTimeout("Locator.click"))
 def test_flaky_browser(): once(3, PlaywrightTimeout("Page.goto"))
 def test_flaky_fixture(slow_start): pass
 def test_flaky_connect():
