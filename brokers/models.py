@@ -101,6 +101,10 @@ class Cluster(models.Model):
         reached = Cluster.objects.all() if self.all_reached is None else self.all_reached()
         return [cluster for cluster in reached if cluster.pk != self.pk and cluster.reach.whole]
 
+    def backups_without_demo(self) -> models.QuerySet[Backup]:
+        """Return the cluster's backups except the demo's, which must not make real data look protected."""
+        return self.backups.exclude(name__in=Demo.objects.values("backup_name"))
+
     def queues(self) -> list[adapters.base.Queue]:
         """The queues within ``reach``, as the cluster tells them now. Raises ``ClusterError``."""
         return [queue for queue in self.adapter().snapshot().queues if self.reach.has(*queue.key)]

@@ -155,7 +155,9 @@ def _run(subcommand: Subcommand, arguments: list[str]) -> None:
             execute_from_command_line([f"{PROGRAM} manage", *arguments])
             return
         command = load_command(subcommand.name)
-        if subcommand.needs_database and HELP_OPTIONS.isdisjoint(arguments):
+        # "demo" creates the database when it starts the console, but its actions need an existing one.
+        is_demo_action = subcommand.name == "demo" and not {"start", "stop"}.isdisjoint(arguments)
+        if (subcommand.needs_database or is_demo_action) and HELP_OPTIONS.isdisjoint(arguments):
             _require_database_file()
         command.run_from_argv([PROGRAM, subcommand.name, *arguments])
     except ImproperlyConfigured as error:

@@ -65,5 +65,5 @@ if ! { [ -x "$venv/bin/python" ] && is_new_enough "$venv/bin/python" \
     "$python" -m venv --clear "$venv"
 fi
 
-echo "setup: installing $lock"
+echo "setup: installing $lock (this can take a minute or two)"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input --require-hashes -r "$lock"

@@ -84,4 +84,4 @@ def _reader(backup: Backup) -> int | None:
 
 
 def _others_proven(backup: Backup) -> bool:
-    return backup.cluster.backups.filter(verified__isnull=False).exclude(pk=backup.pk).exists()
+    return backup.cluster.backups_without_demo().filter(verified__isnull=False).exclude(pk=backup.pk).exists()

@@ -47,7 +47,7 @@ EMAILS: Final = "emails"
 DEAD_EMAILS: Final = "emails.dead"
 INVOICES: Final = "invoices"
 
-SEEDED_ORDERS: Final = range(4601, 4801)
+SEEDED_ORDERS: Final = range(4681, 4741)
 """Order numbers that are published at the start, so that no page is empty."""
 FEATURED_ORDER: Final = 4711
 """The order that the first suggested step searches for. Its confirmation email always times out."""
@@ -108,10 +108,10 @@ def running(connect: Connect, first_order: int = SEEDED_ORDERS.stop) -> Iterator
     applications = {
         "checkout": partial(_check_out, iter(range(first_order, 2**63)), stop),
         "order-service": consumer(ORDERS, _process_order, 0.005),
-        # Together the workers handle about 4 payments per second, half of what arrives. The second one is slow
-        # enough for the console to flag it (see SLOW_AFTER).
+        # Together the workers handle about 4 payments per second, half of what arrives. The console flags the
+        # second one as slow, but not as stuck (see SLOW_AFTER and STUCK_AFTER).
         "payments-worker-1": consumer(PAYMENTS, _capture_payment, 0.25),
-        "payments-worker-2": consumer(PAYMENTS, _capture_payment, 25.0),
+        "payments-worker-2": consumer(PAYMENTS, _capture_payment, 55.0),
         "mailer": consumer(EMAILS, _send_email, 0.005),
         "warehouse": consumer(SHIPPING, lambda client, message: True, 0.05),
     }

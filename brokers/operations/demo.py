@@ -8,6 +8,7 @@ from contextlib import closing
 from typing import Any, ClassVar, Final
 
 from django.db import IntegrityError, transaction
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from brokers import models
@@ -18,7 +19,7 @@ from brokers.demo import shop, traffic
 from brokers.operations import runner, worker
 from brokers.operations.access import vhost_of
 from brokers.operations.backup import BackUp
-from brokers.operations.base import MANAGE, Impossible, Kind, Params, Plan, Report
+from brokers.operations.base import MANAGE, Impossible, Kind, Plan, Report, refuse
 from brokers.operations.parameters import takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, joined
@@ -88,17 +89,7 @@ class StartDemo(DemoKind):
         _back_up_invoices(demo)
         report(70, _("Waiting for the demo's clients"))
         _update(demo, started=timezone.now())
-        deadline = time.monotonic() + TRAFFIC_TIMEOUT_S
-        while not cluster.queue(shop.VHOST, shop.PAYMENTS).consumers:
-            if time.monotonic() > deadline:
-                raise Refused(
-                    _(
-                        "The demo's clients did not connect within %(seconds)d s. They run in the collector "
-                        "process: check that it is running, then start the demo again."
-                    )
-                    % {"seconds": TRAFFIC_TIMEOUT_S}
-                )
-            time.sleep(POLL_INTERVAL_S)
+        wait_for_traffic(cluster)
 
 
 class StopDemo(DemoKind):
@@ -131,8 +122,29 @@ class StopDemo(DemoKind):
         return Plan(tuple(lines), tuple(warnings), {"foreign_queues": foreign_queues}, {"cluster": row.slug})
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
-        _remove(cluster, _demo_of(params["cluster"]))
+        demo = _demo_of(params["cluster"])
+        _remove(cluster, demo)
+        # A start whose process was killed would block the next start until it counts as abandoned.
+        for operation in _open_operations(demo, StartDemo.name):
+            runner.fail(operation, _("The demo was stopped while it was starting."))
         return {"vhost": shop.VHOST}
+
+
+def wait_for_traffic(cluster: Cluster) -> None:
+    """Wait until the demo's applications are consuming. Raises ``ClusterError`` if they do not."""
+    if traffic.demo_vhost(cluster) is None:
+        raise Refused(_("The demo's virtual host was deleted. Stop the demo and start it again."))
+    deadline = time.monotonic() + TRAFFIC_TIMEOUT_S
+    while not cluster.queue(shop.VHOST, shop.PAYMENTS).consumers:
+        if time.monotonic() > deadline:
+            raise Refused(
+                _(
+                    "The demo's clients did not connect within %(seconds)d s. They run in the collector "
+                    "process: check that it is running, then start the demo again."
+                )
+                % {"seconds": TRAFFIC_TIMEOUT_S}
+            )
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _demo_of(cluster_slug: str) -> models.Demo:
@@ -140,6 +152,10 @@ def _demo_of(cluster_slug: str) -> models.Demo:
     if demo is None:
         raise Impossible(_("The demo is not running."))
     return demo
+
+
+def _open_operations(demo: models.Demo, kind: str) -> QuerySet[models.Operation]:
+    return demo.cluster.operations.filter(kind=kind, state__in=models.Operation.OPEN)
 
 
 def _check_vhost_is_unused(cluster: Cluster) -> None:
@@ -160,9 +176,12 @@ def _update(demo: models.Demo, **changes: Any) -> None:
 
 
 def _back_up_invoices(demo: models.Demo) -> None:
-    params: Params = {"queues": [[shop.VHOST, shop.INVOICES]]}
-    operation = runner.order(BackUp(), demo.cluster, params, reason="Demo")
-    _update(demo, backup_name=operation.params["name"])
+    kind = BackUp()
+    plan = kind.plan(demo.cluster, demo.cluster.adapter(), {"queues": [[shop.VHOST, shop.INVOICES]]})
+    refuse(plan.refusal)
+    # Record the name first, so that "Stop demo" finds the backup even if this process dies.
+    _update(demo, backup_name=plan.params["name"])
+    operation = runner.confirm(kind, demo.cluster, plan, reason="Demo")
     worker.run_to_completion(operation)
     if operation.state != models.Operation.State.DONE:
         raise Refused(operation.error or _("The demo's backup was canceled."))
@@ -171,6 +190,10 @@ def _back_up_invoices(demo: models.Demo) -> None:
 def _remove(cluster: Cluster, demo: models.Demo) -> None:
     """Delete everything that the demo created. Safe to repeat after a failure. Raises ``ClusterError``."""
     has_vhost = traffic.demo_vhost(cluster) is not None
+    # After an interrupted start, a worker would otherwise complete the backup later.
+    for operation in _open_operations(demo, BackUp.name).filter(params__name=demo.backup_name):
+        worker.cancel(operation)
+        worker.run_to_completion(operation)
     # The backup goes before the virtual host: deleting it fails during a restore, which would recreate queues.
     if (backup := demo.backup) is not None:
         deletion.delete(backup, force=True)

@@ -125,10 +125,18 @@ class _Stack:
         await self._start_console()
         if self._is_copied:
             await self._keep_copy()
-        if self._options.demo:
-            say("starting the demo")
+        has_demo = self._options.demo and await self._start_demo()
+        self._supervisor.tell(self._banner(created, has_demo))
+        return True
+
+    async def _start_demo(self) -> bool:
+        """Return whether the demo started. If not, the console keeps running so that the user can fix the cause."""
+        self._supervisor.say("starting the demo")
+        try:
             await self._supervisor.run_once(self._manage("demo", "start"))
-        self._supervisor.tell(self._banner(created))
+        except StartFailed as failure:
+            self._supervisor.say(str(failure))
+            return False
         return True
 
     async def _keep_copy(self) -> None:
@@ -203,7 +211,7 @@ class _Stack:
                 raise StartFailed(f"the web server did not answer within {WEB_TIMEOUT:g} s:{last_lines(web)}")
             await asyncio.sleep(0.1)
 
-    def _banner(self, created: bool) -> str:
+    def _banner(self, created: bool, has_demo: bool) -> str:
         first, *others = self._config.here
         also = f" (any node serves; the others listen on {_listed(others)})" if others else ""
         elsewhere = client_address(self._config, first)
@@ -216,7 +224,7 @@ class _Stack:
             f"  User       {ADMIN}\n"
             f"  Password   {self._password(created)}\n"
             f"  AMQP       amqp://guest:guest@localhost:{first.amqp}/{also}\n"
-            f"{demo if self._options.demo else ''}"
+            f"{demo if has_demo else ''}"
             "  Stop       Ctrl-C\n"
         )
 

@@ -61,7 +61,10 @@ class BackupsPage(Page):
             "point": schedule.recovery_point(self.cluster),
             "schedule": self.cluster.backup_schedules.first(),
             "store": Store().url,
-            "verified": self.cluster.backups.filter(verified__isnull=False).order_by("-verified").first(),
+            "verified": self.cluster.backups_without_demo()
+            .filter(verified__isnull=False)
+            .order_by("-verified")
+            .first(),
             "archive": archive,
             "archive_lag": lag,
             "archive_late": lag is not None and lag > LATE,

@@ -93,7 +93,8 @@ def test_the_five_suggested_steps(stack: Stack, overview: Page) -> None:
     groups = page.locator("#dead-letter-groups tbody tr")
     expect(groups).to_have_count(3)
     groups.filter(has_text="TimeoutError").get_by_text("Redrive…").click()
-    page.get_by_role("dialog").get_by_role("button", name="Redrive").click()
+    expect(page.locator("#plan")).to_contain_text("messages in")
+    page.get_by_role("button", name="Redrive", exact=True).click()
     page.wait_for_url("**/operations/*/")
     page.goto(stack.url)
     expect(steps.nth(2).locator(".demo-result")).to_be_visible()
@@ -118,7 +119,7 @@ def test_the_five_suggested_steps(stack: Stack, overview: Page) -> None:
     confirm(page, "Restore")
     page.wait_for_url("**/operations/*/")
     page.goto(stack.url)
-    expect(steps.nth(4).locator(".demo-result")).to_contain_text("200 messages")
+    expect(steps.nth(4).locator(".demo-result")).to_contain_text(f"{len(shop.SEEDED_ORDERS)} messages")
     stack.cluster.wait_for(
         lambda: stack.cluster.queue(shop.INVOICES, shop.VHOST)["messages"] == len(shop.SEEDED_ORDERS),
         "the invoices are restored",

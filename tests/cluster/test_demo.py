@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -13,10 +15,11 @@ from django.core.management import CommandError, call_command
 from brokers.adapters.base import Cluster as Adapter
 from brokers.adapters.base import NotFound
 from brokers.demo import shop, traffic
-from brokers.models import Backup, Demo
+from brokers.models import Backup, Demo, Operation
 from brokers.models import Cluster as ClusterRow
-from brokers.operations import demo
+from brokers.operations import demo, worker
 from brokers.operations.access import vhost_of
+from monitoring.series import backups
 from tests.cluster.harness import Cluster
 from tests.patience import until
 
@@ -59,6 +62,8 @@ def test_start_fails_and_cleans_up_without_a_collector(
 def test_a_recreated_virtual_host_is_neither_used_nor_deleted(adapter: Adapter) -> None:
     adapter.administration().delete_vhost(shop.VHOST)
     adapter.administration().set_vhost(shop.VHOST)
+    with pytest.raises(CommandError, match="was deleted"):
+        call_command("demo", "start")
     with pytest.raises(NotFound):
         traffic.connect(adapter, "test")
     call_command("demo", "stop")
@@ -96,3 +101,22 @@ def test_consumers_survive_malformed_messages(adapter: Adapter) -> None:
         return len(dead_bodies.intersection(bodies))
 
     until(lambda: count_rejected() == len(bodies), "every malformed message is dead-lettered")
+
+
+def test_stop_cleans_up_after_a_killed_start(adapter: Adapter) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(worker, "run_to_completion", sys.exit)
+        with pytest.raises(SystemExit):
+            call_command("demo", "start")
+    # SIGKILL would not have let the runner record the failure.
+    Operation.objects.filter(kind="start-demo").update(state=Operation.State.RUNNING)
+    call_command("demo", "stop")
+    assert not Operation.objects.filter(state__in=Operation.OPEN).exists()
+    assert not Backup.objects.exists()
+    assert vhost_of(adapter, shop.VHOST) is None
+
+
+@pytest.mark.usefixtures("started")
+def test_the_demos_backup_does_not_count_as_a_backup_of_the_cluster() -> None:
+    assert Backup.objects.get().completed is not None
+    assert backups.figures(ClusterRow.objects.get(slug="local"), time.time()) == {}

@@ -9,10 +9,11 @@ from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
+from brokers.adapters.base import ClusterUnavailable
 from brokers.management.common import ClusterCommand, finish
 from brokers.models import Cluster, Demo
 from brokers.operations import runner
-from brokers.operations.demo import StartDemo, StopDemo
+from brokers.operations.demo import StartDemo, StopDemo, wait_for_traffic
 from brokers.supervisor.home import HomeLock
 
 
@@ -35,21 +36,31 @@ class Command(ClusterCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if options["action"] is None and HomeLock.holder(settings.MQ_HOME) is None:
+        holder = HomeLock.holder(settings.MQ_HOME)
+        if options["action"] is None and holder is None:
             call_command("run", demo=True, stdout=options.get("stdout"))
+        elif options["action"] is None and holder is not None and holder.command == "cluster":
+            raise CommandError(
+                "the broker is running without the console, which the demo needs. "
+                "Run 'mqconsole cluster stop', then 'mqconsole demo'."
+            )
         else:
             super().handle(*args, **options)
 
     def act(self, cluster: Cluster, options: dict[str, Any]) -> None:
-        if options["action"] == "stop":
-            self._stop(cluster, options)
-        else:
-            self._start(cluster, options)
+        try:
+            if options["action"] == "stop":
+                self._stop(cluster, options)
+            else:
+                self._start(cluster, options)
+        except ClusterUnavailable as error:
+            raise CommandError(
+                f"{error}\nStart the broker and the console with 'mqconsole run' first."
+            ) from error
 
     def _start(self, cluster: Cluster, options: dict[str, Any]) -> None:
         if Demo.objects.filter(cluster=cluster, started__isnull=False).exists() and not options["json"]:
-            # Raises ClusterError if the broker is not running, in which case the demo is not running either.
-            cluster.adapter().snapshot()
+            wait_for_traffic(cluster.adapter())
             self.stdout.write("The demo is already running.")
         else:
             finish(self, runner.order(StartDemo(), cluster, {}), options["json"])
