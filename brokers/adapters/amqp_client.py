@@ -7,6 +7,7 @@ slowly octets drip. Who breaks a rule is left at once, and nothing that does not
 
 from __future__ import annotations
 
+import json
 import socket
 import time
 from collections import deque
@@ -69,6 +70,11 @@ class DeliveredMessage:
     body: bytes
     consumer: str = field(default="", compare=False)
     """The tag of the consumer that it was sent to."""
+
+    @property
+    def headers(self) -> dict[str, object]:
+        """Return the application headers, decoded from the content header."""
+        return dict(decode_properties(self.header).headers or {})
 
 
 def connect(
@@ -199,6 +205,14 @@ class AmqpClient:
     def declare(self, queue: str, arguments: dict[str, object]) -> None:
         """Make a durable queue."""
         self.call(methods.QueueDeclare(queue, durable=True, arguments=arguments), methods.QueueDeclareOk)
+
+    def declare_exchange(self, exchange: str, exchange_type: str, arguments: dict[str, object]) -> None:
+        """Declare a durable exchange."""
+        method = methods.ExchangeDeclare(exchange, exchange_type, durable=True, arguments=arguments)
+        self.call(method, methods.ExchangeDeclareOk)
+
+    def bind(self, queue: str, exchange: str, routing_key: str) -> None:
+        self.call(methods.QueueBind(queue, exchange, routing_key), methods.QueueBindOk)
 
     def delete(self, queue: str) -> None:
         """Remove a queue with all that is in it."""
@@ -332,6 +346,14 @@ class AmqpClient:
         method = methods.encode(methods.BasicPublish(exchange, key, mandatory=True))
         self._send(b"".join(content_frames(1, method, header, body, self._frame_max)))
         return self._published
+
+    def publish_json(
+        self, exchange: str, routing_key: str, payload: object, headers: dict[str, object] | None = None
+    ) -> None:
+        """Publish ``payload`` as a persistent JSON message. ``outcomes`` reports whether any publish failed."""
+        body = json.dumps(payload).encode()
+        properties = BasicProperties(content_type="application/json", headers=headers, delivery_mode=2)
+        self.publish(exchange, routing_key, encode_header(properties, len(body)), body, b"")
 
     def send(self, queue: str, body: bytes, timeout: float) -> PublishOutcome:
         """Publish a persistent message without headers and wait for what becomes of it: see ``outcomes``."""

@@ -20,14 +20,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 from brokers.adapters.amqp_client import AmqpClient, DeliveredMessage
 from brokers.adapters.base import ClusterError, NotNow
-from brokers.engine.core.amqp import methods
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 
 logger = logging.getLogger(__name__)
 
@@ -91,9 +89,9 @@ def set_up(client: AmqpClient) -> None:
     _declare(client, *QUEUES)
     for number in SEEDED_ORDERS:
         order = _order(number)
-        _publish(client, EXCHANGE, "order.created", order)
+        client.publish_json(EXCHANGE, "order.created", order)
         invoice = {"invoice": f"INV-{number}", "order": number, "total": order["total"], "currency": "EUR"}
-        _publish(client, "", INVOICES, invoice)
+        client.publish_json("", INVOICES, invoice)
     _wait_for_confirms(client)
 
 
@@ -152,7 +150,7 @@ def _check_out(numbers: Iterator[int], stop: threading.Event, client: AmqpClient
         orders_per_s = 8 + 2 * math.sin(now / 17) + math.sin(now / 4)
         if stop.wait(1 / orders_per_s):
             return
-        _publish(client, EXCHANGE, "order.created", _order(next(numbers)))
+        client.publish_json(EXCHANGE, "order.created", _order(next(numbers)))
         _wait_for_confirms(client)
 
 
@@ -184,21 +182,20 @@ def _process_order(client: AmqpClient, message: DeliveredMessage) -> bool:
     number = order["order"]
     payment = {"order": number, "amount": order["total"], "currency": "EUR"}
     email = {"order": number, "to": f"{order['customer']}@example.com", "template": "order-confirmation"}
-    _publish(client, EXCHANGE, "payment.requested", payment)
-    _publish(client, EXCHANGE, "email.confirmation", email)
+    client.publish_json(EXCHANGE, "payment.requested", payment)
+    client.publish_json(EXCHANGE, "email.confirmation", email)
     return True
 
 
 def _capture_payment(client: AmqpClient, message: DeliveredMessage) -> bool:
-    _publish(client, EXCHANGE, "payment.captured", json.loads(message.body))
+    client.publish_json(EXCHANGE, "payment.captured", json.loads(message.body))
     return True
 
 
 def _send_email(client: AmqpClient, message: DeliveredMessage) -> bool:
     """Send an email. Retry a failure through the delayed exchange, then reject it into the dead-letter queue."""
     email = json.loads(message.body)
-    properties = decode_properties(message.header)
-    headers = properties.headers or {}
+    headers = message.headers
     error = _email_error(operator.index(email["order"]))
     # The mail server has recovered by the time an operator redrives a message. The other errors are permanent.
     if not error or (error == SMTP_TIMEOUT and "x-redriven-from" in headers):
@@ -207,8 +204,7 @@ def _send_email(client: AmqpClient, message: DeliveredMessage) -> bool:
     if not isinstance(retries, int) or retries not in range(len(RETRY_DELAYS_MS)):
         return False
     retry_headers = {"x-exception": error, "x-retries": retries + 1, "x-delay": RETRY_DELAYS_MS[retries]}
-    header = encode_header(replace(properties, headers=retry_headers, user_id=None), len(message.body))
-    client.publish(RETRY_EXCHANGE, "email.confirmation", header, message.body, b"")
+    client.publish_json(RETRY_EXCHANGE, "email.confirmation", email, retry_headers)
     return True
 
 
@@ -236,23 +232,12 @@ def _order(number: int) -> dict[str, Any]:
 
 
 def _declare(client: AmqpClient, *queues: str) -> None:
-    delayed = methods.ExchangeDeclare(
-        RETRY_EXCHANGE, "x-delayed-message", durable=True, arguments={"x-delayed-type": "topic"}
-    )
-    for exchange in (methods.ExchangeDeclare(EXCHANGE, "topic", durable=True), delayed):
-        client.call(exchange, methods.ExchangeDeclareOk)
+    client.declare_exchange(EXCHANGE, "topic", {})
+    client.declare_exchange(RETRY_EXCHANGE, "x-delayed-message", {"x-delayed-type": "topic"})
     for name in queues:
         client.declare(name, {**_LIMITS, **QUEUES[name].arguments})
-        for source, routing_key in QUEUES[name].bindings.items():
-            client.call(methods.QueueBind(name, source, routing_key), methods.QueueBindOk)
-
-
-def _publish(client: AmqpClient, exchange: str, routing_key: str, payload: Mapping[str, Any]) -> None:
-    body = json.dumps(payload).encode()
-    properties = BasicProperties(
-        content_type="application/json", delivery_mode=2, correlation_id=f"order-{payload['order']}"
-    )
-    client.publish(exchange, routing_key, encode_header(properties, len(body)), body, b"")
+        for exchange, routing_key in QUEUES[name].bindings.items():
+            client.bind(name, exchange, routing_key)
 
 
 def _wait_for_confirms(client: AmqpClient) -> None:

@@ -41,7 +41,7 @@ class Options:
     database: str
     tasks_queue: str
     demo: bool = False
-    """Whether to start the demo shop once the console is running."""
+    """Start the demo shop once the console is running."""
 
 
 def run_stack(options: Options, say: Callable[[str], None]) -> None:
