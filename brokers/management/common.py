@@ -83,6 +83,24 @@ class QueueCommand(ClusterCommand):
         parser.add_argument("--reason", default="", help="reason to record in the audit log")
 
     @staticmethod
+    def add_selection_arguments(parser: ArgumentParser) -> None:
+        """Add the ``--group`` and ``--position`` options that ``chosen`` reads."""
+        parser.add_argument(
+            "--group",
+            action="append",
+            default=[],
+            metavar="ID",
+            help="only dead letters with this cause, as listed by 'redrive QUEUE --list' (repeatable)",
+        )
+        parser.add_argument(
+            "--position",
+            action="append",
+            type=int,
+            metavar="N",
+            help="only the message at this position (repeatable)",
+        )
+
+    @staticmethod
     def chosen(options: Mapping[str, Any]) -> dict[str, Any]:
         """The messages that the options choose, as operations have them."""
         queue = {"vhost": options["vhost"], "name": options["queue"], "search": options["search"]}

@@ -39,7 +39,7 @@ PATIENCE: Final = 120.0
 NAP: Final = 0.25
 """Seconds after which a run that rests looks whether it is to pause or to be cancelled."""
 POLL_INTERVAL_S: Final = 0.5
-"""How often ``run_to_completion`` checks an operation that another process runs."""
+"""Interval at which ``run_to_completion`` polls an operation that another process runs."""
 
 State = Operation.State
 

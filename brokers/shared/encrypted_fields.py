@@ -1,7 +1,7 @@
 """Secrets at rest: encrypted with a key that is not in the database.
 
 The key is derived from ``MQ_SECRET_KEY``. A sealed text names its key, so that texts sealed before a rotation
-(``MQ_OLD_SECRET_KEYS``) can be read until ``mqconsole secrets rotate`` has sealed them anew.
+(``MQ_OLD_SECRET_KEYS``) can be read until ``mqconsole secrets rotate`` has re-encrypted them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``mqconsole cluster recover``: go on from the replicas that are left when a majority is lost for good.
+"""``mqconsole cluster recover``: recover from the remaining replicas after the permanent loss of a majority.
 
 It needs no console, no database and no leader. Each step may be done twice, so what was cut short is run again.
 

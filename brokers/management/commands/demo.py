@@ -13,6 +13,7 @@ from brokers.adapters.base import ClusterUnavailable
 from brokers.management.common import ClusterCommand, finish
 from brokers.models import Cluster, Demo
 from brokers.operations import runner
+from brokers.operations.base import refuse
 from brokers.operations.demo import StartDemo, StopDemo, wait_for_traffic
 from brokers.supervisor.home import HomeLock
 
@@ -70,8 +71,7 @@ class Command(ClusterCommand):
     def _stop(self, cluster: Cluster, options: dict[str, Any]) -> None:
         kind = StopDemo()
         plan = kind.plan(cluster, cluster.adapter(), {})
-        if plan.refusal:
-            raise CommandError(plan.refusal)
+        refuse(plan.refusal)
         if plan.warnings and not options["force"]:
             raise CommandError("\n".join((*plan.warnings, "Nothing was changed. To proceed, add --force.")))
         finish(self, runner.confirm(kind, cluster, plan), options["json"])

@@ -22,20 +22,7 @@ class Command(QueueCommand):
         """The queue, what of it, where to."""
         super().add_arguments(parser)
         parser.add_argument("queue", help="queue to export")
-        parser.add_argument(
-            "--group",
-            action="append",
-            default=[],
-            metavar="ID",
-            help="only dead letters with this cause, as listed by 'redrive QUEUE --list' (repeatable)",
-        )
-        parser.add_argument(
-            "--position",
-            action="append",
-            type=int,
-            metavar="N",
-            help="only the message at this position (repeatable)",
-        )
+        self.add_selection_arguments(parser)
         parser.add_argument(
             "--output",
             type=Path,

@@ -25,20 +25,7 @@ class Command(QueueCommand):
         parser.add_argument(
             "queue", nargs="?", help="dead-letter queue; omit it to list all dead-letter queues"
         )
-        parser.add_argument(
-            "--group",
-            action="append",
-            default=[],
-            metavar="ID",
-            help="only dead letters with this cause, as listed by 'redrive QUEUE --list' (repeatable)",
-        )
-        parser.add_argument(
-            "--position",
-            action="append",
-            type=int,
-            metavar="N",
-            help="only the message at this position (repeatable)",
-        )
+        self.add_selection_arguments(parser)
         parser.add_argument(
             "--list", action="store_true", help="only list the causes and their message counts"
         )

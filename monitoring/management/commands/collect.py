@@ -1,4 +1,4 @@
-"""``mqconsole collect``: keeps the figures of all clusters over time, until a signal asks it to stop."""
+"""``mqconsole collect``: store the metrics of all clusters and run the demo's clients until a signal stops it."""
 
 from __future__ import annotations
 
