@@ -90,7 +90,10 @@ class Topology(ABC):
 
     @abstractmethod
     def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
-        """Delete a queue; how many ready messages went with it. Raises ``Refused`` for what it must not be."""
+        """Delete a queue and return its number of ready messages. Raise ``Refused`` if a condition fails.
+
+        ``if_empty`` counts unacknowledged messages on the embedded cluster, but not on RabbitMQ.
+        """
 
     @abstractmethod
     def purge(self, queue: QueueKey) -> int:

@@ -65,6 +65,18 @@ def test_topology_is_made_shown_and_removed(port: EmbeddedCluster) -> None:
         topology.delete_queue(("/", "t.q"))
 
 
+def test_console_does_not_delete_a_queue_with_unacked_messages_if_empty(
+    cluster: Cluster, port: EmbeddedCluster
+) -> None:
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare("unacked", durable=True)
+        channel.basic_publish("", "unacked", b"held")
+        assert channel.basic_get("unacked")[2] == b"held"
+        with pytest.raises(Refused, match="not empty"):
+            port.topology().delete_queue(("/", "unacked"), if_empty=True)
+        channel.queue_delete("unacked", if_empty=True)
+
+
 def test_policies_say_what_they_do_and_why(cluster: Cluster, port: EmbeddedCluster) -> None:
     topology, administration = port.topology(), port.administration()
     topology.declare_queue("/", "p.q", arguments={"x-max-length": 50})

@@ -93,6 +93,15 @@ def test_purge(place: Place) -> None:
     assert channel("get", queue=queue, no_ack=True)["body"] == "0"
 
 
+def test_delete_if_empty_ignores_unacked_messages(place: Place) -> None:
+    queue = place.queue()
+    channel = place.channel(confirm=True)
+    channel.publish(queue, "one")
+    assert channel.confirmed()
+    assert channel("get", queue=queue)["body"] == "one"
+    assert channel("queue_delete", queue=queue, if_empty=True)["messages"] == "0"
+
+
 def test_delete_only_if_unused_or_empty(place: Place) -> None:
     queue = place.queue()
     channel = place.channel(confirm=True)

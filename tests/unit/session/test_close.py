@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.events import Reason
 from brokers.engine.core.model.queue_state import QueueState
 from brokers.engine.core.session.leader import QueueLeader
@@ -44,7 +45,9 @@ def world() -> World:
     return world
 
 
-def close(world: World, *, if_unused: bool = False, if_empty: bool = False, node: int = 2) -> Answers:
+def close(
+    world: World, *, if_unused: bool = False, if_empty: EmptyCheck = EmptyCheck.NONE, node: int = 2
+) -> Answers:
     answers: Answers = []
     world.links[node].close(if_unused, if_empty, lambda ready, consumers: answers.append((ready, consumers)))
     return answers
@@ -64,7 +67,7 @@ def leader(world: World) -> QueueLeader:
 
 
 def test_an_empty_queue_takes_nothing_more(world: World) -> None:
-    answers = close(world, if_empty=True)
+    answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED)
     world.settle()
     assert answers == [(0, 0)]
     assert leader(world).to_delete == Reason.DELETED
@@ -89,19 +92,39 @@ def test_what_goes_with_a_consumers_own_queue_counts_as_done(world: World) -> No
     assert (publisher.confirmed_tags, publisher.refused_tags) == ([1], [])
 
 
-def test_a_message_in_a_consumers_hands_is_there(world: World) -> None:
+def test_unacked_message_prevents_an_operators_delete(world: World) -> None:
     consumer, _ = attach(world, 5)
     world.links[1].add(Publisher(), 1, b"\0\1q", b"h", b"m")
     world.settle()
     assert consumer.held == [0]
-    answers = close(world, if_empty=True)
+    answers = close(world, if_empty=EmptyCheck.ALL)
     world.settle()
     assert answers == [(1, 1)]
     consumer.held.clear()
     world.links[3].settle(cast(Consumer, consumer), [0], Outcome.ACK)
-    answers = close(world, if_empty=True, node=3)
+    answers = close(world, if_empty=EmptyCheck.ALL, node=3)
     world.settle()
     assert answers == [(0, 1)]
+
+
+def test_unacked_message_does_not_prevent_a_clients_delete(world: World) -> None:
+    consumer, _ = attach(world, 5)
+    world.links[1].add(Publisher(), 1, b"\0\1q", b"h", b"m")
+    world.settle()
+    assert consumer.held == [0]
+    answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED)
+    world.settle()
+    assert (answers, leader(world).closed) == ([(0, 1)], True)
+
+
+def test_requeued_message_prevents_a_clients_delete(world: World) -> None:
+    consumer, _ = attach(world, 5)
+    world.links[1].add(Publisher(), 1, b"\0\1q", b"h", b"m")
+    world.settle()
+    world.links[3].release(cast(Consumer, consumer))
+    answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED, node=3)
+    world.settle()
+    assert (answers, leader(world).closed) == ([(1, 0)], False)
 
 
 def test_a_queue_in_use_stays(world: World) -> None:
@@ -116,7 +139,7 @@ def test_a_queue_in_use_stays(world: World) -> None:
 
 
 def test_the_next_leader_sees_to_it(world: World) -> None:
-    close(world, if_empty=True)
+    close(world, if_empty=EmptyCheck.EXCEPT_UNACKED)
     world.settle()
     world.state = QueueState.load(world.state.dump())
     world.elect(3)
@@ -133,7 +156,7 @@ def test_confirmed_messages_were_taken_before_the_queue_closed(steps: list[str])
             sent += 1
             world.links[1 + sent % 3].add(publisher, sent, b"\0\1q", b"h", b"%d" % sent)
         elif step == "close":
-            close(world, if_empty=True, node=1 + number % 3)
+            close(world, if_empty=EmptyCheck.EXCEPT_UNACKED, node=1 + number % 3)
         elif step == "step":
             world.step()
         elif step == "settle":

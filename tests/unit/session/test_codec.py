@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.entries import Run
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.codec import decode, encode
@@ -29,6 +30,7 @@ def pieces(draw: st.DrawFn) -> list[m.Piece]:
 fields: dict[object, st.SearchStrategy[object]] = {
     int: u64,
     bool: st.booleans(),
+    EmptyCheck: st.sampled_from(EmptyCheck),
     bytes: st.binary(max_size=50),
     list[Run]: runs,
     list[m.Piece]: pieces(),

@@ -7,6 +7,7 @@ from typing import cast
 import pytest
 
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.leader import QueueLeader
 from tests.unit.session.test_session import GROUP, Confirms, FakeConsumer, World
@@ -40,7 +41,7 @@ WAITING: dict[str, m.Message] = {
     "get": m.Get(GROUP, 7, False, b""),
     "count": m.Ask(GROUP, 1, False),
     "purge": m.Ask(GROUP, 1, True),
-    "delete": m.Close(GROUP, 1, False, False),
+    "delete": m.Close(GROUP, 1, False, EmptyCheck.NONE),
     "consume": m.Attach(GROUP, 7, 10, False, False, False, False, False, 0, 0, [], b""),
     "read": m.Follow(GROUP, 7, 10, False, 0, 0),
 }

@@ -8,13 +8,14 @@ import pytest
 
 from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 from brokers.engine.core.model import entries
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.entries import EntryMessages
 from brokers.engine.core.model.intervals import runs
 from brokers.engine.core.model.queue_settings import QueueSettings, settings
 from brokers.engine.core.model.queue_state import QueueState
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.expiry_and_limits import NEVER, DyingMessage
-from brokers.engine.core.session.leader import ACK, ACK_PERIOD, REJECT, REQUEUE, QueueLeader
+from brokers.engine.core.session.leader import ACK, ACK_PERIOD, CLOSE_GRACE_MS, REJECT, REQUEUE, QueueLeader
 
 NODE = 1
 DLX = {"x-dead-letter-exchange": "dlx"}
@@ -781,6 +782,76 @@ def test_a_queue_that_is_deleted_tells_how_many_messages_it_had() -> None:
     queue.consume(credit=1)
     queue.leader.receive(NODE, m.Settle(1, 1, 1, ACK, [(0, 1)]))
     queue.leader.receive(NODE, m.Detach(1, 1, True))
-    queue.leader.receive(NODE, m.Close(1, 9, True, False))
+    queue.leader.receive(NODE, m.Close(1, 9, True, EmptyCheck.NONE))
     queue.work()  # no time passes
     assert m.Answer(1, 9, 4, 0) in queue.outbox
+
+
+# Deleting a queue if it is empty
+
+
+def request_delete(queue: Queue, check: EmptyCheck) -> None:
+    queue.leader.receive(NODE, m.Close(1, 9, False, check))
+    queue.work()
+
+
+def blocking_counts(queue: Queue) -> list[int]:
+    """Return the message count of each answer to a delete request."""
+    return [message.ready for message in queue.outbox if isinstance(message, m.Answer)]
+
+
+both_checks = pytest.mark.parametrize("check", [EmptyCheck.ALL, EmptyCheck.EXCEPT_UNACKED])
+
+
+@both_checks
+def test_message_waiting_for_a_retry_prevents_deletion(retrying: Queue, check: EmptyCheck) -> None:
+    retrying.settle(REJECT, 0)
+    retrying.settle(ACK, 1)
+    request_delete(retrying, check)
+    assert (blocking_counts(retrying), retrying.leader.closed) == ([1], False)
+
+
+def delete_right_after_reject(check: EmptyCheck) -> Queue:
+    """Return a queue whose leader received a reject and a delete request in the same turn."""
+    queue = Queue(dead_letter_exchange="dlx")
+    queue.publish(b"a")
+    queue.consume()
+    queue.leader.receive(NODE, m.Settle(1, 1, 1, REJECT, [(0, 1)]))
+    request_delete(queue, check)
+    assert (blocking_counts(queue), queue.leader.closed) == ([], False)
+    return queue
+
+
+@both_checks
+def test_delete_waits_for_a_pending_dead_letter(check: EmptyCheck) -> None:
+    queue = delete_right_after_reject(check)
+    queue.bury(queue.letters())
+    assert (blocking_counts(queue), queue.leader.closed) == ([0], True)
+
+
+@both_checks
+def test_delete_is_refused_if_a_dead_letter_stays_pending(check: EmptyCheck) -> None:
+    queue = delete_right_after_reject(check)
+    queue.wait(CLOSE_GRACE_MS)
+    assert (blocking_counts(queue), queue.leader.due) == ([1], NEVER)
+    queue.bury(queue.letters())
+    assert not queue.leader.closed
+
+
+def test_publish_during_the_wait_prevents_deletion() -> None:
+    queue = delete_right_after_reject(EmptyCheck.EXCEPT_UNACKED)
+    queue.leader.receive(NODE, m.Detach(1, 1, True))
+    queue.publish(b"b")
+    queue.bury(queue.letters())
+    assert (blocking_counts(queue), queue.leader.closed) == ([1], False)
+
+
+def test_delete_waits_until_a_no_ack_delivery_reaches_its_client() -> None:
+    queue = Queue()
+    queue.publish(b"a")
+    queue.leader.receive(NODE, m.Attach(1, 1, 10, True, False, False, False, False, 0, 0, []))
+    queue.work()
+    request_delete(queue, EmptyCheck.EXCEPT_UNACKED)
+    assert (queue.delivered(), blocking_counts(queue)) == ([0], [])
+    queue.settle(ACK, 0)
+    assert (blocking_counts(queue), queue.leader.closed) == ([0], True)

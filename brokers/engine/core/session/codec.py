@@ -33,7 +33,7 @@ _flat_layouts: dict[type[Any], Struct] = {
     m.Credit: _four,
     m.Limit: Struct(">BQQQ?"),
     m.Ask: _flagged,
-    m.Close: Struct(">BQQ??"),
+    m.Close: Struct(">BQQ?B"),
     m.Answer: _four,
     m.Hello: Struct(">BQQQ"),
     m.Resuming: _two,

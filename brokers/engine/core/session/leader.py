@@ -19,6 +19,7 @@ from brokers.engine.core.model.consumers import ConsumerState
 from brokers.engine.core.model.death import with_delivery_count
 from brokers.engine.core.model.deduplication import IN_QUEUE, DeduplicationRule, keys_of
 from brokers.engine.core.model.delivery import Assignment, Dispatcher
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.entries import EntryMessages, Key, Run, Settled
 from brokers.engine.core.model.events import Reason
 from brokers.engine.core.model.intervals import IntervalSet
@@ -101,6 +102,8 @@ ACK_PERIOD = 10
 """Entries that only tell of acknowledgements are made when the time (ms) is a multiple of this. Nobody waits for
 them, and messages that are taken one at a time would else cost a round of consensus each. Those of a node's queues
 are made together, and share what a round costs."""
+CLOSE_GRACE_MS = 3000
+"""How long an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
 
 ACK, REQUEUE, REJECT, UNSENT = Outcome
 
@@ -192,6 +195,7 @@ class QueueLeader:
         self.to_delete = state.closed
         """Why the queue is to be deleted now; whoever sees to that empties it."""
         self._close: Reason | None = None
+        self._close_deadline = NEVER
         self.delivered = 0
         self.acked = 0
         self.redelivered = 0
@@ -686,11 +690,30 @@ class QueueLeader:
             self.closed = True
             self._close = reason
 
-    def _serve_close(self, node: int, message: m.Close) -> None:
+    def _count_outgoing(self) -> int:
+        """Count the messages that RabbitMQ would already have removed, but that a deletion would still lose.
+
+        These are dead letters that their target queues have not committed, and deliveries to no-ack consumers
+        that have not been written to the client's socket.
+        """
+        dispatcher = self.dispatcher
+        count = len(self.state.dying)
+        if self.limits.settings.dead_letter_exchange is not None:
+            count += len(dispatcher.settling)  # includes messages whose DEAD entry is not committed yet
+        return count + sum(len(c.unsettled) for c in dispatcher.attached.values() if c.no_ack)
+
+    def _serve_close(self, node: int, message: m.Close, now: int, deadline: int) -> None:
         ready = self.dispatcher.ready
         if message.if_empty:
-            left = self.state.messages - len(self.dispatcher.settling)
-            ready = max(left, self._coming)
+            # Uncommitted publishes will be confirmed, and parked messages (requeued, or waiting for a retry)
+            # will be ready again.
+            ready += self._coming + len(self.dispatcher.parked)
+            if message.if_empty == EmptyCheck.ALL:
+                ready += len(self.dispatcher.held)
+            if not ready and (ready := self._count_outgoing()) and now < deadline:
+                self._close_deadline = deadline
+                self._asks.append((node, message))
+                return
         answer = m.Answer(self.group, message.request, ready, self.consumers)
         if (message.if_empty and ready) or (message.if_unused and self.consumers):
             self.out.append((node, answer))
@@ -833,7 +856,7 @@ class QueueLeader:
         """When there is something to do again without anything happening (ms)."""
         journal = self.recorder.due
         acks = self._acks_due if self._to_settle else NEVER
-        return min(self.limits.due, acks, NEVER if journal is None else journal)
+        return min(self.limits.due, self._close_deadline, acks, NEVER if journal is None else journal)
 
     def confirmed(self, doubts: int) -> bool:
         """Whether this node is known to lead, and may say what is in the queue. If not, it will be, or another."""
@@ -853,6 +876,7 @@ class QueueLeader:
         ``now`` is the time in milliseconds, for ``doubts`` see ``Multi.doubts``.
         """
         self.confirmation.doubts = doubts
+        deadline, self._close_deadline = min(self._close_deadline, now + CLOSE_GRACE_MS), NEVER
         if self._published:
             for node, serial in self._published.items():
                 self.out.append((node, m.Published(self.group, serial)))
@@ -888,7 +912,7 @@ class QueueLeader:
             if self.closed:
                 break
             if isinstance(ask, m.Close):
-                self._serve_close(node, ask)
+                self._serve_close(node, ask, now, deadline)
             else:
                 self._serve_ask(node, ask)
         return self._purge_on() or more or bool(dispatcher.expired)

@@ -16,6 +16,7 @@ from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.port import Delivery, Outcome
 from brokers.engine.core.model import entries
 from brokers.engine.core.model.consumers import WINDOW_BYTES
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.intervals import runs
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.stream import OFFSET, Start, StreamFilter, parse_offset
@@ -366,7 +367,7 @@ class QueueLink:
         was deleted before that was known."""
         self._request(m.Ask(self.group, self._next_request, purge), done)
 
-    def close(self, if_unused: bool, if_empty: bool, done: Callable[[int | None, int], None]) -> None:
+    def close(self, if_unused: bool, if_empty: EmptyCheck, done: Callable[[int | None, int], None]) -> None:
         """Have the queue take nothing more, as it is to be deleted; ``done(ready, consumers)`` says whether that
         is so, see ``messages.Answer``."""
         self._request(m.Close(self.group, self._next_request, if_unused, if_empty), done)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.entries import Run
 
 RUNS = 256
@@ -215,14 +216,14 @@ class Close(NamedTuple):
     group: int
     request: int
     if_unused: bool
-    if_empty: bool
+    if_empty: EmptyCheck
 
 
 class Answer(NamedTuple):
     """Leader to link: the answer to ``Ask``; ``ready`` is how many were purged when that was asked.
 
     Also that to ``Close``: the queue takes nothing more, or what stands against it. With ``if_empty``, ``ready``
-    counts all messages that are there or on their way.
+    counts the messages that prevent the deletion.
     """
 
     group: int

@@ -9,6 +9,7 @@ from typing import Literal
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.methods import Method
 from brokers.engine.core.model.commands import Command
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.metadata import Result
 from brokers.engine.core.model.topology import QueueInfo
 
@@ -47,7 +48,7 @@ class AskQueue:
     then: Callable[[int, int], Decision]
     required: bool = True
     if_unused: bool = False
-    if_empty: bool = False
+    if_empty: EmptyCheck = EmptyCheck.NONE
 
 
 @dataclass(frozen=True, slots=True)

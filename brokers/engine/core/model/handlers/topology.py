@@ -10,6 +10,7 @@ from brokers.engine.core.model.arguments import Arguments, string_argument, type
 from brokers.engine.core.model.authorize import check_not_default_exchange, check_not_reserved, check_topic
 from brokers.engine.core.model.deduplication import DEDUPLICATION, check_deduplication_arguments
 from brokers.engine.core.model.delayed import DELAYED_MESSAGE, DELAYED_TYPE, check_delayed_arguments
+from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.equivalence import (
     check_access,
     check_exchange_equivalent,
@@ -134,8 +135,12 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
         reply = None if method.nowait else m.QueueDeleteOk(messages)
         return Commit(command, lambda result: result.error if result.error is not None else reply)
 
-    if method.if_unused or method.if_empty:
-        return AskQueue(queue, "close", counted, if_unused=method.if_unused, if_empty=method.if_empty)
+    if method.if_empty:
+        # An operator cannot see whether a consumer will requeue its messages, so these count for the control API.
+        check = EmptyCheck.ALL if context.user is None else EmptyCheck.EXCEPT_UNACKED
+        return AskQueue(queue, "close", counted, if_unused=method.if_unused, if_empty=check)
+    if method.if_unused:
+        return AskQueue(queue, "close", counted, if_unused=True)
     return AskQueue(queue, "count", counted, required=False)
 
 
