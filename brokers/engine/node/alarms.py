@@ -35,7 +35,11 @@ GO_ON_BELOW = HOLD_ABOVE // 2
 RELEASED = 32
 """How many waiting connections go on in one tick: each has up to a whole read (256 KiB) to be taken."""
 
+NO_LEASE_ALARM_AFTER_S = 2.0
+"""Publishers wait whenever the topology lease has expired. They are notified when that lasts this long."""
+
 MEMORY, DISK = "memory", "disk"
+NO_LEASE = "this node cannot confirm its topology with a majority of the cluster"
 
 _page = os.sysconf("SC_PAGE_SIZE")
 _log = logging.getLogger(__name__)
@@ -74,6 +78,7 @@ class Alarms:
         self._room: dict[int, float] = {}
         """Bytes that each node's disk has for what is under way."""
         self._pacing = False
+        self._lease_valid_at = 0.0
         self.blocked = ""
         """Why publishers wait; empty when they don't, or only to keep pace."""
         self.delay = 0.0
@@ -96,13 +101,14 @@ class Alarms:
             self.blocked = reason
             _log.warning("publishers %s", f"wait: {reason}" if reason else "go on")
         load, peers = self._node.queues.load, self._node.peers
+        uncommitted = load.bytes - self._node.backpressure.exempt_bytes
         load.blocked = DISK in self.blocked
         self._pacing = (
-            load.bytes > (GO_ON_BELOW if self._pacing else HOLD_ABOVE)
+            uncommitted > (GO_ON_BELOW if self._pacing else HOLD_ABOVE)
             or load.allowance <= 0
             or any(peers.full(node, REPLY) for node in peers.links)
         )
-        if self.blocked or self._pacing:
+        if self.blocked or self._pacing or not self._node.lease.is_valid():
             self._node.broker.flow.hold(self.blocked)
         else:
             self._node.broker.flow.release(RELEASED)
@@ -147,7 +153,11 @@ class Alarms:
     def _reason(self) -> str:
         live = self._node.live_nodes()
         everywhere = self.raised.union(*(a for node, a in self._peers.items() if node in live))
-        return f"low on {' & '.join(sorted(everywhere))}" if everywhere else ""
+        if everywhere:
+            return f"low on {' & '.join(sorted(everywhere))}"
+        if self._node.lease.is_valid() or not self._node.ready.is_set():
+            self._lease_valid_at = self._node.awake()
+        return NO_LEASE if self._node.awake() - self._lease_valid_at >= NO_LEASE_ALARM_AFTER_S else ""
 
 
 def _trim() -> None:

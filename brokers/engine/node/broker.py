@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -43,8 +41,10 @@ from brokers.engine.node.client_acts import ClientActs
 from brokers.engine.node.counters import Counters
 from brokers.engine.node.firehose import Firehose
 from brokers.engine.node.logins import Logins
-from brokers.engine.node.lost_nodes import lost
+from brokers.engine.node.lost_nodes import depends_on_absent_node
+from brokers.engine.node.metadata_service import METADATA_GROUP
 from brokers.engine.node.replies import ADDRESS_PREFIX, ReplyTarget
+from brokers.engine.node.requests import Dependency, Request, Requests
 from brokers.engine.node.targets import (
     ComputedTarget,
     FanoutTarget,
@@ -88,10 +88,6 @@ class Departures:
             done()
 
 
-PATIENCE = 15.0
-"""Seconds that a client waits for a queue or cluster without a leader before it is refused."""
-LONGEST = 60.0
-"""Seconds that it waits for one with a leader."""
 COMPATIBLE_VERSION = "3.13.7"
 """The version of RabbitMQ whose behaviour clients may count on."""
 IMPERSONATOR = "impersonator"
@@ -110,9 +106,6 @@ CAPABILITIES = {
 }
 
 
-_log = logging.getLogger(__name__)
-
-
 class NodeBroker:
     """One for all connections of a node."""
 
@@ -127,16 +120,25 @@ class NodeBroker:
         self._queues = node.queues
         self._live_nodes = node.live_nodes
         self._replies = node.replies
-        self._barrier = node.barrier
+        self._lease = node.lease
+        self._isolation = node.isolation
+        self._admit = node.backpressure.admit
+        multi = node.replication.multi
+        self._cluster = Dependency(
+            "the cluster",
+            errors.internal_error,
+            lambda: node.lease.is_valid() and multi.leader_of(METADATA_GROUP) is not None,
+        )
+        self.requests = Requests(node.awake, node.isolation.should_refuse_requests)
         self.connections: dict[Connection, str] = {}
         """Open connections and their ids."""
-        self.flow = Flow()
+        self.flow = Flow(node.lease.is_valid)
         self.memory = InputMemory()
         self.slice = TimeSlice(monotonic)
         self.counters = Counters()
         self.acts = ClientActs(node.clock.now)
-        self._owners: set[str] = set()
-        """Connections that may own exclusive queues."""
+        self._owners: dict[str, Connection] = {}
+        """Connections that may own exclusive queues, by ID."""
         self._generation = 0
         self._next_connection = 0
         self._next_consumer = 0
@@ -182,7 +184,7 @@ class NodeBroker:
 
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
         try:
-            self._check_maintenance()
+            self._check_available()
             self._metadata.check_open(connection.user, vhost)
             self._check_connections(connection, vhost)
         except AmqpError as error:
@@ -191,8 +193,10 @@ class NodeBroker:
             self._tap(connection, vhost)
             done(None)
 
-    def _check_maintenance(self) -> None:
-        """Raises ``AmqpError`` 320 while this node sends its clients elsewhere."""
+    def _check_available(self) -> None:
+        """Raise ``AmqpError`` 320 while this node is isolated or drained of its clients."""
+        if self._isolation.is_isolated:
+            raise errors.connection_forced(self._isolation.reason)
         node = self._metadata.state.nodes.get(self._me)
         if node is not None and node.drain == "clients":
             raise errors.connection_forced(
@@ -221,30 +225,48 @@ class NodeBroker:
             connection.close(why)
         return len(found)
 
-    def administer(self, vhost: str, method: m.Method, done: Done) -> None:
-        """Do what a method says on behalf of the cluster's operators, whom no permission binds."""
-        context = Context(vhost, None, "", self._me, _new_name, self._live_nodes)
-        self._decide(context, method, done)
+    def close_owner(self, queue: QueueInfo) -> None:
+        """Close the connection that owns an exclusive queue which the cluster deleted while this node was away."""
+        connection = self._owners.get(queue.exclusive or "")
+        if connection is not None:
+            connection.close(f"exclusive queue '{queue.name}' was deleted while this node was unreachable")
 
-    def submit(self, command: commands.Command, done: Callable[[Result | AmqpError], None]) -> None:
-        """Have a command applied by the cluster; an error when that takes longer than a client's patience."""
-        self._submit(command, done, done)  # type: ignore[arg-type]  # refusals are errors, never methods
+    def administer(self, vhost: str, method: m.Method, done: Done) -> Request:
+        """Execute an AMQP method on behalf of an operator, without permission checks."""
+        request = self.requests.start(done)
+        self._decide(request, Context(vhost, None, "", self._me, _new_name, self._live_nodes), method)
+        return request
+
+    def submit(self, command: commands.Command, done: Callable[[Result | AmqpError], None]) -> Request:
+        """Commit a metadata command on behalf of an operator."""
+        request = self.requests.start(done)
+        self._with_lease(request, self._cluster, lambda: self._commit(request, command, request.finish))
+        return request
+
+    def await_lease(self, done: Callable[[AmqpError | None], None]) -> Request:
+        """Call ``done(None)`` when this node's topology is current."""
+        request = self.requests.start(done)
+        self._with_lease(request, self._cluster, lambda: request.finish(None))
+        return request
 
     def closed(self, connection: Connection) -> None:
         identity = self.connections.pop(connection, None)
         if identity is not None:
             self.counters.left(connection)
-        if identity in self._owners:
-            self._owners.discard(identity)
-            over = self._once(*self._departure(connection))
-            self._submit(commands.delete_queues_of_connection(identity), over)
+        if identity is not None and self._owners.pop(identity, None) is not None:
+            request = self._depart(connection)
+            # Not withdrawn on a timeout: the queues must be deleted whenever that becomes possible.
+            self._submit(commands.delete_queues_of_connection(identity), request.finish)
 
     def departed(self, connection: Connection, done: Callable[[], None]) -> None:
         self._departures.wait(connection, done)
 
-    def _departure(self, connection: Connection) -> tuple[Callable[..., None], Done, Callable[[], AmqpError]]:
+    def _depart(self, connection: Connection) -> Request:
+        """Delay the connection's next close-ok or cancel-ok until the returned request ends or times out."""
         over = self._departures.begin(connection)
-        return lambda *result: over(), lambda error: over(), lambda: errors.internal_error("")
+        request = self.requests.start(lambda *answer: over())
+        request.wait_for(self._cluster._replace(has_leader=lambda: False))
+        return request
 
     def _left(self, connection: Connection, link: QueueLink, consumed: bool = True) -> None:
         """``connection`` let go of what it had of a queue: that is over when the queue has it back. If it
@@ -255,7 +277,7 @@ class NodeBroker:
         if info is None or (link.leader is None and not info.auto_delete):
             return
         ends = info.auto_delete and consumed
-        over = self._once(*self._departure(connection))
+        over = self._depart(connection).finish
 
         def answered(ready: int | None, consumers: int) -> None:
             if ends and not consumers:
@@ -341,7 +363,11 @@ class NodeBroker:
         target: Target = self._nowhere
         if queues:
             links = tuple(map(self._queues.link, queues))
-            target = QueueTarget(links[0]) if len(links) == 1 else FanoutTarget(links, self._gather)
+            target = (
+                QueueTarget(links[0], self._admit)
+                if len(links) == 1
+                else FanoutTarget(links, self._gather, self._admit)
+            )
         return self.firehose.target(target, queues) if vhost.tracing else target
 
     def _gather(self, channel: Channel) -> Gather:
@@ -357,142 +383,116 @@ class NodeBroker:
             self._declare_reply_queue(channel, method, done)
             return
         context = self._context(channel)
-        given_up = lost(self._metadata.state, self._live_nodes(), context.vhost, method)
-        if given_up is not None:
-            self._submit(given_up, lambda result: self.call(channel, method, done), done)
-            return
         if isinstance(method, m.QueueDeclare):
             self.counters.declared += not method.passive
             if method.exclusive:
-                self._owners.add(context.connection)
+                self._owners[context.connection] = channel.connection
         vhost = self._metadata.state.vhosts.get(context.vhost)
         if vhost is not None and isinstance(method, m.QueueDeclare | m.QueueDelete | m.QueuePurge):
             queue = vhost.queues.get(method.queue or context.last_queue)
             done = self.acts.noting(channel.connection, method, queue, vhost.queues.get, done)
-        self._decide(context, method, done)
+        request = self.requests.start(done, channel, is_nowait=getattr(method, "nowait", False))
+        self._decide(request, context, method)
 
     def _declare_reply_queue(self, channel: Channel, method: m.QueueDeclare, done: Done) -> None:
         """The pseudo-queue is always there, an address as long as its channel waits for replies."""
         missing = errors.no_queue(method.queue, channel.connection.vhost)
+        request = self.requests.start(done, channel)
+        request.wait_for(Dependency("the reply address", lambda reason: missing, lambda: False))
 
         def found(exists: bool) -> None:
-            done(m.QueueDeclareOk(method.queue, 0, 1) if exists else missing)
+            request.finish(m.QueueDeclareOk(method.queue, 0, 1) if exists else missing)
 
         if method.queue == DIRECT_REPLY_TO:
             found(True)
         else:
-            self._replies.exists(method.queue, self._once(found, done, lambda: missing))
+            self._replies.exists(method.queue, found)
 
-    def _decide(self, context: Context, method: m.Method, done: Done) -> None:
-        again = partial(self._decide, context, method, done)
-        self._follow(decide(self._metadata, context, method), done, again)
+    def _with_lease(self, request: Request, dependency: Dependency, proceed: Callable[[], None]) -> None:
+        """Call ``proceed`` when the topology is current, which it usually is already."""
+        if self._lease.is_valid():
+            proceed()
+        else:
+            request.wait_for(dependency._replace(has_leader=lambda: False))
+            self.requests.defer(request, self._lease.is_valid, proceed)
 
-    def _follow(self, decision: Decision, done: Done, again: Callable[[], None]) -> None:
-        """``again()`` decides anew, when what was decided by is gone."""
+    def _decide(self, request: Request, context: Context, method: m.Method) -> None:
+        def can_decide() -> bool:
+            return self._lease.is_valid() and not depends_on_absent_node(
+                self._metadata.state, self._live_nodes(), context.vhost, method
+            )
+
+        again = partial(self._decide, request, context, method)
+        is_current = can_decide()
+        decision = decide(self._metadata, context, method)
+        if is_current:
+            self._follow(request, decision, again)
+            return
+        # The decision may be outdated. It only selects the error that a timeout is reported with.
+        dependency = self._cluster
+        if isinstance(decision, AskQueue) and decision.required:
+            dependency = _queue_dependency(decision.info)
+        request.wait_for(dependency._replace(has_leader=lambda: False))
+        self.requests.defer(request, can_decide, again)
+
+    def _follow(self, request: Request, decision: Decision, again: Callable[[], None]) -> None:
+        """Carry out ``decision``. ``again()`` starts over if the queue that it refers to is deleted meanwhile."""
         if isinstance(decision, AskQueue):
-            self._ask(decision, done, again)
+            self._ask(request, decision, again)
         elif isinstance(decision, Commit):
             then = decision.then
-            self._submit(decision.command, lambda result: self._follow(then(result), done, again), done)
+            self._commit(request, decision.command, lambda result: self._follow(request, then(result), again))
+        elif isinstance(decision, AmqpError) or request.last_sent_at is not None:
+            request.finish(decision)
         else:
-            done(decision)
+            request.wait_for(self._cluster)
+            self._lease.fence_additions(partial(request.step(request.finish), decision))
 
-    def _submit(
-        self, command: commands.Command, answered: Callable[..., None], refused: Done | None = None
-    ) -> None:
-        service = self._service
-        once = self._once(
-            answered,
-            refused,
-            lambda: errors.internal_error(_no_answer("the cluster", service.led)),
-            lambda: service.led,
-        )
+    def _commit(self, request: Request, command: commands.Command, then: Callable[[Result], None]) -> None:
+        def applied(result: Result) -> None:
+            request.mark_effective()
+            then(result)
+
+        serial = self._submit(command, request.step(applied))
+        request.wait_for(self._cluster, lambda: self._awake() if self._service.withdraw(serial) else None)
+
+    def _submit(self, command: commands.Command, done: Callable[[Result], None]) -> int:
+        """Submit a metadata command, and call ``done`` when no node can act on the state before it."""
 
         def applied(result: Result) -> None:
             self.counters.changed(result.events)
-            if result.events:
-                self._barrier.wait(lambda: once(result))
-            else:
-                once(result)
+            fence = self._lease.fence if result.events or result.repeated else self._lease.fence_additions
+            fence(lambda: done(result))
 
-        self._service.submit(command, applied, self._loop.time())
+        return self._service.submit(command, applied, self._loop.time())
 
-    def _ask(self, ask: AskQueue, done: Done, again: Callable[[], None]) -> None:
+    def _ask(self, request: Request, ask: AskQueue, again: Callable[[], None]) -> None:
         info = ask.info
         link = self._queues.link(info)
         if link.leader is None and not ask.required:
-            self._follow(ask.then(0, 0), done, again)
+            self._follow(request, ask.then(0, 0), again)
             return
 
         def answer(messages: int | None, consumers: int) -> None:
             if link.crashed:
-                done(_crashed(info))
+                request.finish(_crashed(info))
             elif messages is None:
                 again()
             else:
-                self._follow(ask.then(messages, consumers), done, again)
+                if ask.action != "count":
+                    request.mark_effective()
+                self._follow(request, ask.then(messages, consumers), again)
 
-        answered = self._once_served(answer, done, info, link)
         if link.crashed:
-            answered(0, 0)
-        elif ask.action == "close":
-            link.close(ask.if_unused, ask.if_empty, answered)
+            answer(0, 0)
+            return
+        if ask.action == "close":
+            number = link.close(ask.if_unused, ask.if_empty, request.step(answer))
         else:
-            link.ask(ask.action == "purge", answered)
-
-    def _once(
-        self,
-        answered: Callable[..., None],
-        refused: Done | None,
-        why: Callable[[], AmqpError],
-        led: Callable[[], bool] = lambda: False,
-    ) -> Callable[..., None]:
-        """``answered``, unless the answer takes longer than a client's patience: then ``refused``.
-
-        Whoever is ``led`` will answer, however slow the disks are; that has more time.
-        """
-        timer: asyncio.TimerHandle | None = None
-        over = False
-        asked = self._awake()
-
-        def give_up() -> None:
-            nonlocal over, timer
-            left = (LONGEST if led() else PATIENCE) - (self._awake() - asked)
-            if left > 0:
-                timer = self._loop.call_later(min(left, PATIENCE), give_up)
-                return
-            over = True
-            if refused is not None:
-                refused(why())
-
-        def answer(*values: object) -> None:
-            nonlocal over
-            if not over:
-                over = True
-                if timer is not None:
-                    timer.cancel()
-                try:
-                    answered(*values)
-                except Exception:
-                    if refused is None:
-                        raise
-                    _log.exception("a client's call failed")
-                    refused(errors.internal_error("see the node's log"))
-
-        if refused is not None:
-            timer = self._loop.call_later(PATIENCE, give_up)
-        return answer
-
-    def _once_served(
-        self, answered: Callable[..., None], refused: Done, info: QueueInfo, link: QueueLink
-    ) -> Callable[..., None]:
-        """``_once`` for what a queue's leader answers."""
-
-        def led() -> bool:
-            return link.leader is not None
-
-        what = f"queue '{info.name}' in vhost '{info.vhost}'"
-        return self._once(answered, refused, lambda: errors.not_found(_no_answer(what, led())), led)
+            number = link.ask(ask.action == "purge", request.step(answer))
+        request.wait_for(
+            _queue_dependency(info, link), lambda: self._awake() if link.withdraw(number) else None
+        )
 
     # -- consumers ------------------------------------------------------------------------------------
 
@@ -501,7 +501,13 @@ class NodeBroker:
             self._replies.consume(channel, consumer)
             done(m.BasicConsumeOk(consumer.tag))
             return
-        context = self._context(channel)
+        request = self.requests.start(done, channel)
+        self._with_lease(request, _ANY_QUEUE, partial(self._consume, request, channel, consumer, method))
+
+    def _consume(
+        self, request: Request, channel: Channel, consumer: Consumer, method: m.BasicConsume
+    ) -> None:
+        context, done = self._context(channel), request.finish
         try:
             info = usable_queue(self._metadata, context, queue_name(context, method.queue))
             check_consumer(info, method.exclusive, consumer.arguments)
@@ -520,11 +526,8 @@ class NodeBroker:
                 self.acts.note("consumes", channel.connection, info)
                 done(m.BasicConsumeOk(consumer.tag))
 
-        def refused(error: m.Method | AmqpError | None) -> None:
-            link.release(consumer)
-            done(error)
-
-        link.attach(consumer, self._consumer_number(), self._once_served(joined, refused, info, link))
+        request.wait_for(_queue_dependency(info, link), lambda: link.release(consumer))
+        link.attach(consumer, self._consumer_number(), request.step(joined))
 
     def _serving(self, info: QueueInfo) -> QueueLink:
         """The link to a queue. Raises ``AmqpError`` 404 when no replica can serve it."""
@@ -545,7 +548,11 @@ class NodeBroker:
             self._link_of(consumer, lambda link: self._left(consumer.channel.connection, link))
 
     def get(self, channel: Channel, method: m.BasicGet, done: Callable[..., None]) -> None:
-        context = self._context(channel)
+        request = self.requests.start(done, channel)
+        self._with_lease(request, _ANY_QUEUE, partial(self._get, request, channel, method))
+
+    def _get(self, request: Request, channel: Channel, method: m.BasicGet) -> None:
+        context, done = self._context(channel), request.finish
         try:
             info = usable_queue(self._metadata, context, queue_name(context, method.queue))
             check_takes(info, "basic.get")
@@ -566,11 +573,8 @@ class NodeBroker:
                 link.hold(holder)
             done(delivery, ready, holder)
 
-        def refused(error: m.Method | AmqpError | None) -> None:
-            link.forget(holder)
-            done(error)
-
-        link.get(holder, method.no_ack, self._once_served(got, refused, info, link))
+        request.wait_for(_queue_dependency(info, link), lambda: link.forget(holder))
+        link.get(holder, method.no_ack, request.step(got))
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         left: dict[QueueLink, bool] = {}
@@ -584,6 +588,7 @@ class NodeBroker:
                 self._link_of(consumer, lambda link, consumer=consumer: release(link, consumer))
         for link, consumed in left.items():
             self._left(channel.connection, link, consumed)
+        self.requests.abandon(channel)
         self._replies.forget(channel)
         self._gathers.pop(channel, None)
 
@@ -601,7 +606,9 @@ def _crashed(info: QueueInfo) -> AmqpError:
     return errors.not_found(f"queue '{info.name}' in vhost '{info.vhost}' has crashed and failed to restart")
 
 
-def _no_answer(what: str, led: bool) -> str:
-    if led:
-        return f"{what} has a leader, which has not answered for {LONGEST:g} s: are the nodes' disks slow?"
-    return f"{what} has had no leader for {PATIENCE:g} s: a majority of its replicas is out of reach"
+_ANY_QUEUE = Dependency("the queue", errors.not_found, lambda: False)
+
+
+def _queue_dependency(info: QueueInfo, link: QueueLink | None = None) -> Dependency:
+    name = f"queue '{info.name}' in vhost '{info.vhost}'"
+    return Dependency(name, errors.not_found, lambda: link is not None and link.leader is not None)

@@ -15,7 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from brokers.engine.control import protocol
 from brokers.engine.control.client import REPEATABLE
-from brokers.engine.control.protocol import ControlError, bad_params, no_quorum, not_found, timed_out
+from brokers.engine.control.protocol import (
+    ControlError,
+    bad_params,
+    no_quorum,
+    not_found,
+    outcome_unknown,
+    timed_out,
+)
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.model.commands import Command
 from brokers.engine.core.model.metadata import Result
@@ -25,6 +32,7 @@ from brokers.engine.core.model.vhost import VHost
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.node.params import Params, text
 from brokers.engine.node.peers import JSON
+from brokers.engine.node.requests import OutcomeUnknownError, Request
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
@@ -39,6 +47,8 @@ ALL_ANSWER_WITHIN: Final = 4.0
 NEXT_LEADER: Final = 3.0
 """Seconds for which another leader is waited for, in place of one that was lost while it was asked."""
 LOOK: Final = 0.02
+MAX_CALL_AGE_S: Final = 5.0
+"""A call that can change state is rejected if it may have been in transit for longer."""
 
 Method = Callable[[Params], Awaitable[object]]
 
@@ -69,20 +79,33 @@ class Calls:
             raise refused(error, protocol.BAD_PARAMS) from error
 
     async def ask(self, node: int, method: str, params: Params, within: float = ANSWER_WITHIN) -> object:
-        """What a node answers, this one or a peer. Raises ControlError: its own, or ``timeout``."""
+        """What a node answers, this one or a peer.
+
+        Raises ControlError: the node's own, ``timeout`` if the call had no effect, or ``outcome-unknown``.
+        """
         if node == self._node.me.id:
             return await self.call(method, params)
         self._number += 1
         number = self._number
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._asked[number] = node, answer
+        name = self._node.node_name(node)
+        message = {
+            "call": number,
+            "method": method,
+            "params": params,
+            "clock": self._node.lease.peer_clock(node),
+        }
+        unanswered = timed_out if method in REPEATABLE else outcome_unknown
         try:
-            if not self._send(node, {"call": number, "method": method, "params": params}):
-                raise timed_out(f"{self._node.node_name(node)} is out of reach")
+            if not self._send(node, message):
+                raise timed_out(f"{name} is out of reach")
             async with asyncio.timeout(within):
                 return await answer
         except TimeoutError:
-            raise timed_out(f"{self._node.node_name(node)} has not answered {method!r} in time") from None
+            raise unanswered(f"{name} has not answered {method!r} in time") from None
+        except ConnectionResetError:
+            raise unanswered(f"{name} was lost before it answered") from None
         finally:
             del self._asked[number]
 
@@ -124,12 +147,12 @@ class Calls:
         """Nobody waits for a peer that is gone."""
         for asked, answer in self._asked.values():
             if asked == node and not answer.done():
-                text = f"{self._node.node_name(node)} was lost before it answered"
-                answer.set_exception(timed_out(text))
+                answer.set_exception(ConnectionResetError())
 
     async def _answer(self, node: int, message: dict[str, Any]) -> None:
         reply: dict[str, Any] = {"reply": message["call"]}
         try:
+            self._check_age(message)
             reply["result"] = await self.call(message["method"], message["params"])
         except ControlError as error:
             reply["error"] = error.as_dict()
@@ -137,6 +160,16 @@ class Calls:
             _log.exception("%r, asked for by node %d, failed", message["method"], node)
             reply["error"] = ControlError.from_fault(message["method"], error).as_dict()
         self._send(node, reply)
+
+    def _check_age(self, message: dict[str, Any]) -> None:
+        """Raise ControlError ``timeout`` for a delayed call: its caller may have reported a failure by now."""
+        echoed_clock = message.get("clock")
+        if echoed_clock is None or message["method"] in REPEATABLE:
+            return
+        if (age := self._node.lease.age_of(echoed_clock)) > MAX_CALL_AGE_S:
+            raise timed_out(
+                f"{message['method']!r} reached {self._node.me.name} after {age:.1f} s; try again"
+            )
 
     def _send(self, node: int, message: dict[str, Any]) -> bool:
         lane = message.get("call", message.get("reply"))  # a long answer holds up no other
@@ -147,6 +180,8 @@ class Calls:
 
 def refused(error: AmqpError, otherwise: str = protocol.CONFLICT) -> ControlError:
     """What the control API says where AMQP has ``error``."""
+    if isinstance(error, OutcomeUnknownError):
+        return outcome_unknown(error.text)
     codes = {404: protocol.NOT_FOUND, 530: protocol.NOT_FOUND, 541: protocol.NO_QUORUM}
     return ControlError(codes.get(error.code, otherwise), error.text)
 
@@ -181,12 +216,16 @@ class Api:
             raise refused(result.error)
         return result.value if isinstance(result.value, dict) else {}
 
-    async def _decided(self, begin: Callable[[Callable[[Any], None]], None]) -> Any:
-        """What ``begin(done)`` is answered with. Raises ControlError when that is an error."""
+    async def _decided(self, begin: Callable[[Callable[[Any], None]], Request]) -> Any:
+        """Return the answer to the request that ``begin(done)`` starts. Raises ControlError if it is an error."""
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        begin(lambda value: None if answer.done() else answer.set_result(value))
+        request = begin(lambda value: None if answer.done() else answer.set_result(value))
         self._node.wake()
-        value = await answer
+        try:
+            value = await answer
+        except asyncio.CancelledError:
+            request.cancel()  # The caller has disconnected.
+            raise
         if isinstance(value, AmqpError):
             raise refused(value)
         return value

@@ -266,7 +266,7 @@ def _connection_row(node: Node, socket: AmqpSocket, meter: _Meter) -> Row:
         rows.Connection,
         id=socket.id,
         **_where(node, connection),
-        state=_state(node, connection),
+        state=_state(connection),
         name=_name(connection),
         product=_text(client.get("product")),
         version=_text(client.get("version")),
@@ -311,12 +311,12 @@ def _channel_row(node: Node, socket: AmqpSocket, channel: Channel, meter: _Meter
     )
 
 
-def _state(node: Node, connection: Connection) -> rows.ConnectionState:
+def _state(connection: Connection) -> rows.ConnectionState:
     if connection.state is not ConnectionState.RUNNING:
         return "closing"
-    if not connection.blocked:
-        return "running"
-    return "blocked" if node.broker.flow.alarm else "flow"
+    if connection.alarm:
+        return "blocked"
+    return "flow" if connection.blocked or connection.is_throttled else "running"
 
 
 def _name(connection: Connection) -> str:

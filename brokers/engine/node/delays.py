@@ -114,7 +114,7 @@ class Releaser:
 
     def turn(self, clock: Callable[[], float], until: float) -> bool:
         """Look at new messages and release due ones until ``until``; True when there is more to do at once."""
-        if not self._queues.confirmed(self._replica):
+        if not self._queues.can_route() or not self._queues.confirmed(self._replica):
             return False
         now = self._replica.clock()
         if self._schedule.exhausted(now):

@@ -124,7 +124,11 @@ class Firehose:
         key = routing_key(event, name)
         route, header = copy(key, message[0], message[1], about)
         for queue in find_queues(vhost, TRACE_EXCHANGE, key, headers_of(header)):
-            self._link(queue).add(None, 0, route, header, message[2])
+            link = self._link(queue)
+            if (
+                not link.is_congested
+            ):  # Tracing must not hold up clients, or fill the memory, when its queue stalls.
+                link.add(None, 0, route, header, message[2])
 
 
 class CopyingTarget:

@@ -105,7 +105,7 @@ class AmqpSocket(asyncio.Protocol):
 
     def tick(self) -> None:
         """Let time pass."""
-        if self.connection.blocked and self._node.broker.flow.alarm and self._left():
+        if self.connection.alarm and self._left():
             # Nobody reads its end in its socket, and others wait for what it holds: to end the alarm, perhaps.
             self.connection.lost()
         unsent = self.unsent

@@ -1,46 +1,52 @@
-"""Transient queues of nodes out of reach: their names are given free, so that clients can declare them anew."""
+"""Deletes the transient queues of nodes that are lost, so that clients can declare them again elsewhere.
+
+Only the metadata leader declares a node lost, and only for time during which it was in contact with a majority.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Collection
-from functools import partial
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
+from brokers.engine.core.lease import LEASE_S
 from brokers.engine.core.model import commands
-from brokers.engine.core.model.metadata import Result
 from brokers.engine.core.model.state import MetadataState
-from brokers.engine.core.model.topology import Destination, ResourceKind
+from brokers.engine.core.model.topology import Destination, NodeInfo, ResourceKind
 from brokers.engine.core.model.vhost import VHost
 from brokers.engine.node.metadata_service import METADATA_GROUP
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
 
-LOST_AFTER = 2.0
-"""Seconds without a link after which a node's transient queues go, whether anybody asks for them or not."""
+ISOLATION_MARGIN_S = 1.0
+"""A silent node is lost this long after the isolation timeout, counted from the loss of its link. By then it has
+closed its clients' connections, so two clients never own the same exclusive queue."""
+STOPPED_LOST_AFTER_S = LEASE_S + 0.2
+"""A node that refuses connections is lost sooner. A firewall can also refuse them, so wait until this node's lease
+proves contact with a majority, and until a relay has been tried."""
+RETRY_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
 
-def lost(state: MetadataState, live: Collection[int], vhost: str, method: Method) -> commands.Command | None:
-    """What is to be given up before ``method`` declares something: the transient queues of a node that is not
-    ``live``, when it is one of them, or an exchange that is there for them alone and goes with them."""
+def depends_on_absent_node(state: MetadataState, live: Collection[int], vhost: str, method: Method) -> bool:
+    """Return whether ``method`` declares something that will be deleted if a node outside ``live`` is lost.
+
+    That is one of the node's transient queues, or an auto-delete exchange that leads only to such queues.
+    """
     known = state.vhosts.get(vhost)
     if known is None:
-        return None
+        return False
     target: Destination
     if isinstance(method, QueueDeclare):
         target = ResourceKind.QUEUE, method.queue
     elif isinstance(method, ExchangeDeclare):
         target = ResourceKind.EXCHANGE, method.exchange
     else:
-        return None
-    for node in state.nodes.values():
-        if node.id not in live and _goes(known, target, node.id):
-            return commands.node_lost(node.id, node.boot)
-    return None
+        return False
+    return any(node not in live and _goes(known, target, node) for node in state.nodes)
 
 
 def _goes(vhost: VHost, target: Destination, node: int) -> bool:
@@ -63,26 +69,42 @@ def _goes(vhost: VHost, target: Destination, node: int) -> bool:
 
 
 class LostNodes:
-    """Watches, on the node that leads the metadata, who is out of reach."""
+    """Tracks how long each peer has been unreachable."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._asked: set[int] = set()
+        self._absent_since: dict[int, float] = {}
+        self._retry_at: dict[int, float] = {}
+        """The nodes that are lost, and when to propose that next."""
 
-    def check(self, now: float) -> None:
-        """Give up the transient queues of nodes that have been out of reach for too long."""
+    def tick(self) -> None:
         node = self._node
-        if not node.replication.multi.is_leader(METADATA_GROUP):
-            return
-        state = node.service.metadata.state
-        for other in list(state.nodes.values()):
-            silent = now - node.last_heard(other.id) > LOST_AFTER
-            away = other.id != node.me.id and other.id not in node.peers.links
-            if away and silent and state.queues_at(other.id) and other.boot not in self._asked:
-                self._asked.add(other.boot)
-                _log.warning("%s is out of reach: its transient queues are given up", other.name)
-                command = commands.node_lost(other.id, other.boot)
-                node.service.submit(command, partial(self._given_up, other.boot), now)
+        now, has_lease = node.awake(), node.lease.is_valid()
+        for other in list(node.service.metadata.state.nodes.values()):
+            if other.id == node.me.id or other.id in node.peers.links:
+                self._absent_since.pop(other.id, None)
+                self._retry_at.pop(other.id, None)
+            elif not has_lease:
+                self._absent_since[other.id] = now  # It may be this node that is cut off.
+            elif now - self._absent_since.setdefault(other.id, now) >= self._timeout_for(other.id):
+                self._declare_lost(other, now)
 
-    def _given_up(self, boot: int, result: Result) -> None:
-        self._asked.discard(boot)
+    def _timeout_for(self, node: int) -> float:
+        if node in self._node.peers.stopped:
+            return STOPPED_LOST_AFTER_S
+        return self._node.isolation.timeout_s + ISOLATION_MARGIN_S
+
+    def _declare_lost(self, other: NodeInfo, now: float) -> None:
+        node = self._node
+        if other.id not in self._retry_at:
+            node.queues.peer_lost(other.id)
+        elif now < self._retry_at[other.id]:
+            return
+        self._retry_at[other.id] = now + RETRY_INTERVAL_S
+        if node.replication.multi.is_leader(METADATA_GROUP) and node.service.metadata.state.queues_at(
+            other.id
+        ):
+            _log.warning("%s is lost: deleting its transient queues", other.name)
+            # Proposed directly, not submitted: the verdict must never be forwarded to a later leader.
+            command = commands.node_lost(other.id, other.boot)
+            node.replication.propose(METADATA_GROUP, commands.encode_command(command))

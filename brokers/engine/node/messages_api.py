@@ -36,6 +36,7 @@ class MessagesApi(Api):
 
     async def do_publish(self, params: Params) -> object:
         """Answered once all queues that the message reaches have committed it."""
+        await self._decided(self._node.broker.await_lease)
         vhost, exchange = self._vhost(params), text(params, "exchange", DEFAULT_EXCHANGE)
         body = payload_from(params)
         properties = properties_from(table(params, "properties", {}))

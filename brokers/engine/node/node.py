@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from brokers.engine.config import ClusterConfig, NodeConfig, named_zone
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.lease import MAX_TRANSIT_S, LogStatus, TopologyLease
 from brokers.engine.core.model import commands, events
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.passwords import SALT_BYTES, hash_password
@@ -30,19 +31,32 @@ from brokers.engine.core.raft.types import Membership, Role, RoleChange
 from brokers.engine.node import listening
 from brokers.engine.node.ack_timeouts import AckTimeouts
 from brokers.engine.node.alarms import DISK, Alarms
+from brokers.engine.node.backpressure import QueueBackpressure
 from brokers.engine.node.broker import NodeBroker
 from brokers.engine.node.calls import Calls
-from brokers.engine.node.clocks import Awake, SteadyClock
+from brokers.engine.node.clocks import Awake, SteadyClock, since_boot
 from brokers.engine.node.dead_letters import DeadLettering
 from brokers.engine.node.delays import Delays
 from brokers.engine.node.draining import hand_over
 from brokers.engine.node.firehose import TRACE_EXCHANGE, trace_exchange
+from brokers.engine.node.isolation import Isolation
 from brokers.engine.node.listener import AmqpSocket, connection_settings, listening_hosts, max_connections
 from brokers.engine.node.lost_nodes import LostNodes
 from brokers.engine.node.machines import Machines
 from brokers.engine.node.membership import Memberships, founders
-from brokers.engine.node.metadata_service import METADATA_GROUP, Barrier, MetadataService
-from brokers.engine.node.peers import BARRIER, DELIVERY, JSON, METADATA, RAFT, REPLY, SESSION, Peers
+from brokers.engine.node.metadata_service import METADATA_GROUP, MetadataService
+from brokers.engine.node.peers import (
+    COMMAND,
+    DELIVERY,
+    JSON,
+    LEASE,
+    METADATA,
+    RAFT,
+    REPLY,
+    SESSION,
+    TICK_S,
+    Peers,
+)
 from brokers.engine.node.queues import Queues
 from brokers.engine.node.replication import Replication
 from brokers.engine.node.replies import Replies
@@ -51,7 +65,9 @@ from brokers.engine.node.tls import HANDSHAKE_TIMEOUT, from_environment
 from brokers.engine.storage.errors import LogFull
 from brokers.engine.storage.witness import Position, Witness
 
-TICK = 0.02
+TICK = TICK_S
+CLOCK_BYTES = 8
+"""Size of the clock reading in front of a ``COMMAND`` frame."""
 PATIENCE = 3.0
 """Seconds that a node that stops takes at most for the sake of others."""
 TURN = 0.02
@@ -137,9 +153,15 @@ class Node:
             self.queues.fences.guard,
         )
         self.queues.on_letters = self.dead_letters.send
-        self.barrier = Barrier(
-            lambda node, parts: self.peers.send(node, BARRIER, parts), lambda: self.peers.links, loop
+        self.lease = TopologyLease(
+            me.id,
+            send=lambda node, frame: self.peers.send(node, LEASE, [frame]),
+            clock=lambda: since_boot() / 1e9,
+            log_status=self._metadata_log_status,
+            members=lambda: self.service.metadata.state.nodes.keys(),
         )
+        self.isolation = Isolation(self)
+        self.backpressure = QueueBackpressure(self)
         self.replies = Replies(
             me.id, lambda node, parts, address: self.peers.send(node, REPLY, parts, address)
         )
@@ -215,6 +237,7 @@ class Node:
             state = self.service.metadata.state
         await self._applied(commands.node_started(self.me.id, self.boot))
         # Only now is the metadata here sure to be current.
+        self.lease.activate()
         nodes = self.service.metadata.state.nodes
         known = max((one.zone for one in nodes.values() if one.machine == self.me.host), default="")
         addresses = self.me.in_zone(known if self._zone is None else self._zone)
@@ -249,6 +272,7 @@ class Node:
             if not any(link.settling for link in self.queues.links.values()):
                 break
             await asyncio.sleep(TICK)
+        self.lease.release()
         await self.peers.close()
         # The loop goes on while the log closes: nothing may be appended from here on.
         self._closing = True
@@ -279,6 +303,8 @@ class Node:
             now = self.now()
             self.awake.tick(now)
             self.alarms.loop_delay(now - last - TICK)
+            self.lease.tick()
+            self.backpressure.tick()
             self.alarms.tick()
             before, worked = worked, time.thread_time()
             self.longest_turn = max(self.longest_turn, min(now - last - TICK, worked - before))
@@ -292,6 +318,9 @@ class Node:
             self.queues.ring()
             self.delays.tick()
             self.service.tick(now)
+            self.broker.requests.tick()
+            self.isolation.tick()
+            self.lost_nodes.tick()
             self.snapshots.check(now, hurry=DISK in self.alarms.raised)
             self._bootstrap()
             if now - slow >= 0.5:
@@ -305,7 +334,6 @@ class Node:
                 self.ack_timeouts.check(now)
                 self.compaction.check(now)
                 self.memberships.check()
-                self.lost_nodes.check(now)
             self.wake()
 
     def _bootstrap(self) -> None:
@@ -390,43 +418,64 @@ class Node:
             self.queues.on_entries(group, entries, self.now(), self.last_heard)
             return
         for entry in entries:
-            self.barrier.applying(entry.index)
+            self.lease.applying(entry.index)
             if entry.kind == KIND_DATA:
                 self.service.apply(entry.payload)
             self.snapshots.metadata_applied(entry.index)
-            self.barrier.applied(entry.index)
+        self.lease.applied()
 
     def on_installed(self, snapshot: Snapshot) -> None:
         """See ``replication.StateMachines``."""
         if snapshot.group != METADATA_GROUP:
             self.queues.on_installed(snapshot)
             return
+        self.lease.applying(snapshot.index)
         for event in self.service.metadata.restore(snapshot.state) if snapshot.state else ():
+            if isinstance(event, events.QueueDeleted):
+                self.broker.close_owner(event.info)  # A snapshot does not say why a queue was deleted.
             self._on_event(event)
         self.snapshots.metadata_applied(snapshot.index)
-        self.barrier.applied(snapshot.index)
+        self.lease.applied()
+
+    def _metadata_log_status(self) -> LogStatus:
+        status = self.replication.multi.status(METADATA_GROUP)
+        is_led = status.leader and status.last_term == status.term
+        return LogStatus(status.membership.voters, status.last, status.term if is_led else 0)
 
     def _forward_metadata(self, payload: bytes) -> bool:
+        """Send a command to the metadata leader. Return whether it was sent."""
         multi = self.replication.multi
         leader = multi.leader_of(METADATA_GROUP)
-        if multi.is_leader(METADATA_GROUP):
-            multi.propose(METADATA_GROUP, payload)
-        elif leader:
-            self.peers.send(leader, METADATA, [payload], METADATA)
-        else:
-            return False
         self.wake()
-        return True
+        if multi.is_leader(METADATA_GROUP):
+            return multi.propose(METADATA_GROUP, payload) is not None
+        if not leader:
+            return False
+        if not self.peers.supports_leases(leader):
+            return self.peers.send(leader, METADATA, [payload], METADATA)
+        clock = self.lease.peer_clock(leader)
+        return clock is not None and self.peers.send(
+            leader, COMMAND, [clock.to_bytes(CLOCK_BYTES) + payload], METADATA
+        )
+
+    def _on_command(self, frame: bytes) -> None:
+        # A delayed command may have been withdrawn. If it has not, its sender repeats it.
+        if self.lease.age_of(int.from_bytes(frame[:CLOCK_BYTES])) <= MAX_TRANSIT_S:
+            self.replication.propose(METADATA_GROUP, frame[CLOCK_BYTES:])
 
     # -- what the metadata says -----------------------------------------------------------------------
 
     def _on_event(self, event: events.Event) -> None:
         self.broker.topology_changed()
+        if not isinstance(event, events.QueueDeleted | events.QueueChanged | events.NodeChanged):
+            self.lease.note_addition()
         if isinstance(event, events.QueueCreated):
             with self.queues.fences.guard(event.info.group):
                 self._queue_created(event.info)
         elif isinstance(event, events.QueueDeleted):
             info = event.info
+            if event.reason is events.Reason.NODE_GONE:
+                self.broker.close_owner(info)
             self.delays.remove(info.group)
             self.dead_letters.forget(info.group)
             self._cancel(self.queues.remove(info))
@@ -570,6 +619,7 @@ class Node:
         return self._last_heard.get(node, self.started)
 
     def _on_peer_up(self, node: int, boot: int) -> None:
+        self.lease.peer_up(node, supports_leases=self.peers.supports_leases(node))
         self.replication.multi.link_up(node, boot, self.now())
         self.queues.peer_up(node)
         self.machines.tell(node)
@@ -578,7 +628,7 @@ class Node:
     def _on_peer_down(self, node: int) -> None:
         self.replication.multi.link_down(node, self.now())
         self.queues.peer_down(node)
-        self.barrier.peer_down(node)
+        self.lease.peer_down(node)
         self.calls.peer_down(node)
         self.wake()
 
@@ -600,8 +650,10 @@ class Node:
             self.replication.propose(METADATA_GROUP, frame)
         elif channel == JSON:
             self.on_json(node, frame)
-        elif channel == BARRIER:
-            self.barrier.receive(node, frame)
+        elif channel == LEASE:
+            self.lease.receive(node, frame)
+        elif channel == COMMAND:
+            self._on_command(frame)
         elif channel == REPLY:
             self.replies.receive(node, frame, rest)
         else:

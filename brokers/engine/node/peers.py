@@ -11,7 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 from collections.abc import Callable, Hashable, Iterable, Sequence
+from itertools import count
+from math import inf
 from struct import Struct
 from struct import error as struct_error
 from typing import Any, Final, cast
@@ -22,23 +25,36 @@ from brokers.engine.control import auth
 from brokers.engine.control.protocol import ControlError, auth_failed
 from brokers.engine.core.peer_stream import Inbox, Outbox
 from brokers.engine.node.clocks import SteadyClock
+from brokers.engine.node.relay import Relay, Route, Tunnel
 from brokers.engine.storage.witness import NOTHING, Position, Witness
 
-RAFT, SESSION, JSON, METADATA, REPLY, BARRIER, DELIVERY, ALIVE, TAKEN = range(9)
+RAFT, SESSION, JSON, METADATA, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = range(11)
 """Channels of a link: consensus, what queues' leaders are told, everything rare, metadata commands for the leader,
-direct replies, whether metadata is applied, what queues' leaders say; that the sender lives, and how far its log is
-on disk; how much of the stream it has taken."""
+direct replies, topology leases and fences, what queues' leaders say; that the sender lives, and how far its log is
+on disk; how much of the stream it has taken; metadata commands that echo the leader's clock;
+tunnels (``relay``)."""
 
-FORMAT: Final = 6
+FORMAT: Final = 7
 """The newest that this program knows of what nodes say to each other, and write for each other. They use that of
 the cluster (``State.format``), which rises once all know a newer one. Until then each may go back to the version
 before."""
+LEASE_FORMAT: Final = 7
+"""The first format with topology leases, relays and prepared requests. None of these is stored, so they are used on
+every link whose two ends know them, without waiting for the cluster's format."""
 LEFT_BEHIND: Final = "it runs an older version, which the cluster has left behind: upgrade it"
 ROOM: Final = 8 << 20
 """Bytes of a channel that may wait for a peer; see ``Peers.full``."""
 REDIAL: Final = 0.1
 """Seconds between attempts to reach a node."""
 CONNECT_TIMEOUT: Final = 2.0
+RELAY_AFTER_S: Final = 0.2
+"""How long a node is without a link before it tries a relay."""
+MIN_CARRIER_AGE_TICKS: Final = 150
+"""A direct link carries tunnels only when it is this old (3 s). After a restart or a partition, the direct link
+that is still missing is about to come up too."""
+PROBE_ATTEMPTS: Final = 3
+TICK_S: Final = 0.02
+"""The interval at which ``Peers.tick`` is called."""
 ALIVE_TICKS: Final = 25
 """A node says that it lives every so many of its ticks (half a second)."""
 SILENT_TICKS: Final = 100
@@ -73,10 +89,16 @@ class PeerLink(asyncio.Protocol):
         self.closed = False
         self.silent = 0
         """Ticks since something was heard."""
+        self.age = 0
+        """Ticks since the handshake."""
+        self.via = 0
+        """The node that relays this link, or 0 if it is direct."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport = cast(asyncio.Transport, transport)
         self._timer = asyncio.get_running_loop().call_later(auth.HANDSHAKE_TIMEOUT, self._too_slow)
+        if isinstance(transport, Tunnel):
+            self.via = transport.route.via
         hello = self._peers.hello()
         if self._expected is None:
             server = auth.ServerHandshake(self._peers.secret, auth.PEER, hello)
@@ -113,6 +135,8 @@ class PeerLink(asyncio.Protocol):
             self.outbox.taken(*_taken.unpack(frame))
         elif channel == ALIVE:
             self._peers.note(self.node, self.boot, _position.unpack(frame))
+        elif channel == RELAY:
+            self._peers.relay.receive(self.node, frame + rest)
         else:
             self._peers.on_frame(self.node, channel, frame, rest)
 
@@ -139,8 +163,7 @@ class PeerLink(asyncio.Protocol):
                     reply = b""
                     handshake.finish(line)
                     hello = handshake.server_hello
-                shown = machine.shown(self.transport.get_extra_info("ssl_object"))
-                if problem := self._peers.check(hello, self._expected, shown):
+                if problem := self._peers.check(hello, *self._identity()):
                     raise auth_failed(problem)  # told in the handshake: who is turned away is to know why
                 self.transport.write(reply)
                 self._authenticated(hello)
@@ -150,6 +173,14 @@ class PeerLink(asyncio.Protocol):
                     self.transport.write(handshake.refusal(error))
                 self.fail(str(error))
         return data
+
+    def _identity(self) -> tuple[int | None, str]:
+        """Return the peer's node ID, if it is known before the handshake, and its machine's certificate."""
+        if isinstance(self.transport, Tunnel):
+            # The relay is a member of the cluster, and has verified the certificate on its own link to that node.
+            peer = self.transport.route.peer
+            return peer, self._peers.certificate_of(peer)
+        return self._expected, machine.shown(self.transport.get_extra_info("ssl_object"))
 
     def _authenticated(self, hello: dict[str, Any]) -> None:
         self._handshake = None
@@ -234,6 +265,24 @@ class Peers:
         """Why a link was closed last. Nodes try again at once, and the log is to say it once."""
         self._ticks = 0
         self._others: dict[int, NodeConfig] = {}
+        self.relay = Relay(self._send_relayed, self._can_carry, lambda peer: PeerLink(self, None))
+        self.stopped: set[int] = set()
+        """Nodes that closed their link and then refused a connection: their process has most likely ended."""
+        self._probes: dict[int, asyncio.Task[None]] = {}
+
+    def supports_leases(self, node: int) -> bool:
+        """Return whether ``node`` is connected and knows ``LEASE_FORMAT``."""
+        link = self.links.get(node)
+        return link is not None and link.newest >= LEASE_FORMAT
+
+    def silence(self, node: int) -> float:
+        """Return the seconds since data arrived from ``node``, or infinity without a link."""
+        link = self.links.get(node)
+        return inf if link is None else link.silent * TICK_S
+
+    def certificate_of(self, node: int) -> str:
+        other = self._others.get(node)
+        return "" if other is None else other.certificate
 
     def hello(self) -> dict[str, Any]:
         """What this node says of itself, the time and what it knows of its own log and others' included."""
@@ -310,7 +359,59 @@ class Peers:
             self.links[number].close()
         for number, other in wanted.items():
             if number < self._me.id and number not in self._dialers:
-                self._dialers[number] = asyncio.get_running_loop().create_task(self._dial(other))
+                self._dialers[number] = asyncio.get_running_loop().create_task(self._connect(other))
+
+    async def _connect(self, other: NodeConfig) -> None:
+        """Maintain a direct link to ``other``, and a relayed one while that fails."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._dial(other))
+            tasks.create_task(self._dial_through_relays(other.id))
+
+    async def _dial_through_relays(self, node: int) -> None:
+        link: PeerLink | None = None
+        attempts = count()
+        was_missing = False
+        while not self._closing:
+            await asyncio.sleep(RELAY_AFTER_S)
+            is_missing = node not in self.links and (link is None or link.closed)
+            relays = sorted(filter(self._can_carry, self.links)) if is_missing and was_missing else []
+            was_missing = is_missing
+            if relays:
+                link = PeerLink(self, node)
+                self.relay.open(Route(relays[next(attempts) % len(relays)], node, secrets.randbits(64)), link)
+
+    def _can_carry(self, node: int) -> bool:
+        link = self.links.get(node)
+        is_direct = link is not None and not link.via and link.age >= MIN_CARRIER_AGE_TICKS
+        return is_direct and self.supports_leases(node)
+
+    def _send_relayed(self, node: int, parts: list[bytes], lane: int) -> bool:
+        link = self.links.get(node)
+        if link is None or link.closed or link.via:
+            return False
+        link.outbox.put(RELAY, parts, lane)
+        link.flush()
+        return True
+
+    async def _probe(self, other: NodeConfig) -> None:
+        """Add ``other`` to ``stopped`` if it refuses connections. A process may close its listener last."""
+        loop = asyncio.get_running_loop()
+        for _ in range(PROBE_ATTEMPTS):
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT):
+                    transport, _ = await loop.create_connection(asyncio.Protocol, other.host, other.peer)
+            except ConnectionRefusedError:
+                self.stopped.add(other.id)
+                return
+            except (OSError, TimeoutError) as error:
+                _log.debug("Cannot tell whether %s is running: %r", other.name, error)
+            else:
+                transport.close()
+            await asyncio.sleep(REDIAL)
+
+    def _cancel_probe(self, node: int) -> None:
+        if (probe := self._probes.pop(node, None)) is not None:
+            probe.cancel()
 
     async def _dial(self, other: NodeConfig) -> None:
         loop = asyncio.get_running_loop()
@@ -339,10 +440,17 @@ class Peers:
         former = self.links.pop(link.node, None)
         if former is not None:
             former.close()
-            self._on_down(link.node)
+            self._link_down(former)
+        self._cancel_probe(link.node)
+        self.stopped.discard(link.node)
         self.links[link.node] = link
         self.complaint = ""
-        _log.info("linked with node %s", link.node)
+        if link.via:
+            _log.warning(
+                "The direct link to node %s is broken; node %s relays its traffic", link.node, link.via
+            )
+        else:
+            _log.info("linked with node %s", link.node)
         self._on_up(link.node, boot)
 
     def lost(self, link: PeerLink) -> None:
@@ -352,7 +460,14 @@ class Peers:
             del self.links[link.node]
             if not self._closing:
                 _log.warning("lost the link with node %s", link.node)
-            self._on_down(link.node)
+                if link.silent <= SILENT_TICKS and link.node in self._others:
+                    probe = self._probe(self._others[link.node])
+                    self._probes[link.node] = asyncio.get_running_loop().create_task(probe)
+            self._link_down(link)
+
+    def _link_down(self, link: PeerLink) -> None:
+        self.relay.link_down(link.node)
+        self._on_down(link.node)
 
     def send(self, node: int, channel: int, parts: Sequence[bytes], lane: Hashable = None) -> bool:
         """Queue a frame for ``node``; False (and nothing done) when it is out of reach.
@@ -383,6 +498,7 @@ class Peers:
         self._ticks += 1
         for link in list(self.links.values()):
             link.silent += 1
+            link.age += 1
             if link.silent > SILENT_TICKS:
                 link.fail("it has been silent for too long")
                 link.transport.abort()
@@ -404,9 +520,10 @@ class Peers:
         """Flush, then end all links."""
         self._closing = True
         self.flush()
-        for task in self._dialers.values():
+        tasks = [*self._dialers.values(), *self._probes.values()]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         if self._server is not None:
             self._server.close()
         for link in list(self.links.values()):

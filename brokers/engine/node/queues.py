@@ -57,6 +57,10 @@ class Queues:
         self.links: dict[int, QueueLink] = {}
         self.leaders: dict[int, tuple[int, int]] = {}
         """Node and term of the latest leader that said hello, by group."""
+        self._ungreeted: set[int] = set()
+        """Transient queues whose leader is known from the metadata, but has not sent a hello to this process."""
+        self._awaiting_lease: set[int] = set()
+        """Queues whose dead letters cannot be routed until the topology lease is valid."""
         self.on_hello: dict[int, Callable[[int, int], object]] = {}
         """Who waits for a new leader (node, term) of a group."""
         self._node = node
@@ -116,6 +120,7 @@ class Queues:
                 mark=self._mark_link,
                 congested=self._node.congested,
                 identify=taker_of,
+                supports_prepare=lambda node: node == self._me or self._peers.supports_leases(node),
             )
             self.links[info.group] = link
             settings = self._settings.get(info.group)
@@ -189,6 +194,10 @@ class Queues:
             self._replication.multi.calm(group)
             if group in self.on_hello:
                 self.on_hello[group](node, message.term)
+            self._ungreeted.discard(group)
+        elif group in self._ungreeted or self.leaders.get(group, (0, 0))[0] != node:
+            # Until its hello, a leader may still be answering this node's previous process.
+            return
         link = self.links.get(group)
         if link is not None:
             with Guard(group, self._on_link_fault):
@@ -214,6 +223,8 @@ class Queues:
         """A queue exists. Where a transient one is led from needs no hello."""
         self.changed.add(info.group)
         if info.home is not None and info.home != self._me:
+            if info.group not in self.leaders:
+                self._ungreeted.add(info.group)
             self.leaders[info.group] = (info.home, 1)
 
     def touch_group(self, group: int) -> None:
@@ -264,6 +275,7 @@ class Queues:
         self.policies.pop(group, None)
         self._timed.pop(group, None)
         self.leaders.pop(group, None)
+        self._ungreeted.discard(group)
         self._heard.pop(group, None)
         self._electing.pop(group, None)
         self._suspended.discard(group)
@@ -284,6 +296,10 @@ class Queues:
             return replica.leader is not None
         self.mark(replica)
         return False
+
+    def can_route(self) -> bool:
+        """Return whether the topology is current. Nothing may be routed through an exchange otherwise."""
+        return self._node.lease.is_valid()
 
     def mark(self, replica: QueueReplica) -> None:
         """Let the replica's leader work in this turn."""
@@ -421,6 +437,13 @@ class Queues:
         for link in self.links.values():
             link.leader_lost(node)
 
+    def peer_lost(self, node: int) -> None:
+        """Stop waiting for the consumers of a node that has been unreachable for too long."""
+        for replica, leader in self.led():
+            with self.fences.guard(replica.group):
+                leader.node_lost(node)
+            self.mark(replica)
+
     def led(self) -> Iterator[tuple[QueueReplica, QueueLeader]]:
         """The replicas whose queues are led from this node, and their leaders."""
         return ((replica, replica.leader) for replica in list(self.replicas.values()) if replica.leader)
@@ -474,7 +497,9 @@ class Queues:
             return
         now = self.clock()
         more = leader.pump(now, self._doubts)
-        if leader.limits.letters and leader.confirmation.there:
+        if leader.limits.letters and not self.can_route():
+            self._awaiting_lease.add(replica.group)
+        elif leader.limits.letters and leader.confirmation.there:
             self.on_letters(leader)
             more |= leader.limits.letters
         for payload, answers in leader.take_proposals(now):
@@ -543,6 +568,9 @@ class Queues:
 
     def ring(self) -> None:
         """Look at the queues where something is due now. Called every few milliseconds."""
+        if self._awaiting_lease and self.can_route():
+            while self._awaiting_lease:
+                self.touch_group(self._awaiting_lease.pop())
         timers = self._timers
         now = self.clock()
         while timers and timers[0][0] <= now:

@@ -254,6 +254,9 @@ class RedriveApi(Api):
                 self._node.wake()
                 await asyncio.sleep(0)
                 check_leader(replica, batch.leader)
+            while not self._node.queues.can_route():
+                await asyncio.sleep(POLL)
+                check_leader(replica, batch.leader)
             if batch.order.edit is not None:
                 originals.append({**original(*message[2:]), "position": message.position})
             try:

@@ -277,7 +277,7 @@ class ReplayJob:
         due = began + sent / self._rate if self._rate else began
         while not self._halted:
             self.waiting = self._node.alarms.blocked
-            if self.waiting:
+            if self.waiting or not self._node.queues.can_route():
                 await asyncio.sleep(PAUSE)
             elif (ahead := due - self._node.now()) > 0:
                 await asyncio.sleep(min(ahead, PAUSE))

@@ -81,7 +81,7 @@ class Replication:
         """The log may have lost whole groups, and the topology that names them is not repaired yet: replicas that
         seem to be new may have voted and acknowledged entries."""
         self._outlived = self.incomplete
-        # Clients wait for topology changes on every node: see ``barrier``.
+        # Clients wait for topology changes on every node: see ``core.lease``.
         settings = Settings(eager=frozenset({METADATA_GROUP}))
         self.multi = Multi(me, boot, self.log, random.Random(), settings)  # noqa: S311  # time-outs only
         self.elections = 0

@@ -149,6 +149,11 @@ class Statistics:
             fenced={str(group): fault for group, fault in node.queues.fences.here.items()},
             learning=sum(group in known for group in node.replication.multi.learning),
             repairing=node.replication.multi.damaged,
+            relayed={
+                node.node_name(peer): node.node_name(link.via)
+                for peer, link in node.peers.links.items()
+                if link.via
+            },
             channels=len(channels),
             consumers=sum(len(channel.consumers) for channel in channels),
             publishers=sum(channel.published > 0 for channel in channels),

@@ -8,19 +8,25 @@ from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.port import Target
 from brokers.engine.core.session.link import Publisher, QueueLink
 
+Admit = Callable[[Channel, QueueLink], bool]
+"""Applies back-pressure for a congested link. Returns False if it has closed the connection instead."""
+
 
 class QueueTarget:
     """One queue."""
 
-    __slots__ = ("_link",)
+    __slots__ = ("_admit", "_link")
 
-    def __init__(self, link: QueueLink) -> None:
+    def __init__(self, link: QueueLink, admit: Admit) -> None:
         self._link = link
+        self._admit = admit
 
     def publish(
         self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
-        self._link.add(channel if tag else None, tag, route, header, body)
+        link = self._link
+        if not link.is_congested or self._admit(channel, link):
+            link.add(channel if tag else None, tag, route, header, body)
 
 
 class NoTarget:
@@ -47,10 +53,10 @@ class Gather:
     publishers are not to repeat what all others have because a subscriber went.
     """
 
-    __slots__ = ("_missing", "_refused", "_sink")
+    __slots__ = ("_missing", "_refused", "publisher")
 
     def __init__(self, sink: Publisher) -> None:
-        self._sink = sink
+        self.publisher = sink
         self._missing: dict[int, int] = {}
         """By tag: how many have yet to answer, as a negative number while no queue has the message."""
         self._refused: set[int] = set()
@@ -69,14 +75,14 @@ class Gather:
                 del missing[tag]
                 continue
             if safe < tag:
-                self._sink.confirmed(safe, tag - 1)
+                self.publisher.confirmed(safe, tag - 1)
             safe = tag + 1
             if left:
                 missing[tag] = left
             else:
                 self._refuse(tag)
         if safe <= last:
-            self._sink.confirmed(safe, last)
+            self.publisher.confirmed(safe, last)
 
     def refused(self, first: int, last: int) -> None:
         """One more queue has answered, and refused the messages ``first`` to ``last``."""
@@ -93,20 +99,23 @@ class Gather:
                 self._refuse(tag)
             else:
                 del self._missing[tag]
-                self._sink.confirmed(tag, tag)
+                self.publisher.confirmed(tag, tag)
 
     def _refuse(self, tag: int) -> None:
         del self._missing[tag]
         self._refused.discard(tag)
-        self._sink.refused(tag, tag)
+        self.publisher.refused(tag, tag)
 
 
 class FanoutTarget:
     """Several queues."""
 
-    __slots__ = ("_gather", "_links")
+    __slots__ = ("_admit", "_gather", "_links")
 
-    def __init__(self, links: tuple[QueueLink, ...], gather: Callable[[Channel], Gather]) -> None:
+    def __init__(
+        self, links: tuple[QueueLink, ...], gather: Callable[[Channel], Gather], admit: Admit
+    ) -> None:
+        self._admit = admit
         self._links = links
         self._gather = gather
 
@@ -118,6 +127,8 @@ class FanoutTarget:
             sink = self._gather(channel)
             sink.expect(tag, len(self._links))
         for link in self._links:
+            if link.is_congested and not self._admit(channel, link):
+                return
             link.add(sink, tag, route, header, body)
 
 

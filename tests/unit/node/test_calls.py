@@ -39,7 +39,10 @@ def started(boot: int, sent: list[dict[str, Any]]) -> calls.Calls:
         return True
 
     peers = SimpleNamespace(links={2: None}, send=send, flush=lambda: None)
-    node: Any = SimpleNamespace(me=SimpleNamespace(id=1), boot=boot, peers=peers, node_name="node{}".format)
+    node: Any = SimpleNamespace(
+        me=SimpleNamespace(id=1, name="node1"), boot=boot, peers=peers, node_name="node{}".format
+    )
+    node.lease = SimpleNamespace(peer_clock=lambda peer: 1_000_000, age_of=lambda clock: 60.0)
     return calls.Calls(node)
 
 
@@ -53,6 +56,23 @@ def test_an_answer_to_a_node_as_it_was_before_a_restart_is_for_nobody() -> None:
         for call in sent:
             here.hear(2, {"reply": call["call"], "result": call["params"]["group"]})
         assert await asked == 2
+
+    asyncio.run(run())
+
+
+def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None:
+    async def run() -> None:
+        sent: list[dict[str, Any]] = []
+        here = started(1, sent)
+
+        async def let_go(params: object) -> None:
+            raise AssertionError("the delayed call was executed")
+
+        here.methods["let_go"] = let_go
+        here.hear(2, {"call": 5, "method": "let_go", "params": {}, "clock": 1})
+        while not sent:
+            await asyncio.sleep(0)
+        assert sent[0]["error"]["code"] == "timeout"
 
     asyncio.run(run())
 
@@ -95,7 +115,7 @@ def test_what_only_reads_is_asked_of_the_next_leader(
             here.hear(3, {"reply": sent[1]["call"], "result": "the rest"})
             assert await asked == "the rest"
         else:
-            with pytest.raises(ControlError, match="node2 was lost before it answered"):
+            with pytest.raises(ControlError, match=r"node2 was lost before it answered \[outcome-unknown\]"):
                 await asked
 
     answer.__name__ = f"do_{method}"

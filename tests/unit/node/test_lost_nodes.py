@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.model import commands
-from brokers.engine.node.lost_nodes import lost
+from brokers.engine.node.lost_nodes import depends_on_absent_node
 from tests.unit.model.topology.support import Client, Cluster
 
 LIVE = (1, 3)
@@ -21,18 +21,18 @@ def declare(client: Client) -> None:
         client.ok(m.QueueBind(queue="q", exchange=source))
 
 
-def test_what_goes_with_a_dead_nodes_queues_is_given_up_before_it_is_declared_anew() -> None:
+def test_declarations_wait_for_resources_of_an_absent_node_until_it_is_lost() -> None:
     cluster = Cluster()
     declare(cluster.client("before", node=2))
     state = cluster.metadata.state
     given_up = commands.node_lost(2, 0)
     for method in (m.QueueDeclare(queue="q"), m.ExchangeDeclare(exchange="first")):
-        assert lost(state, LIVE, "/", method) == given_up
-        assert lost(state, (1, 2, 3), "/", method) is None
-    assert lost(state, LIVE, "/", m.ExchangeDeclare(exchange="stays")) is None
+        assert depends_on_absent_node(state, LIVE, "/", method)
+        assert not depends_on_absent_node(state, (1, 2, 3), "/", method)
+    assert not depends_on_absent_node(state, LIVE, "/", m.ExchangeDeclare(exchange="stays"))
 
     cluster.commit(given_up)
-    assert lost(state, LIVE, "/", m.ExchangeDeclare(exchange="first")) is None
+    assert not depends_on_absent_node(state, LIVE, "/", m.ExchangeDeclare(exchange="first"))
     declare(cluster.client("after", node=3))
     assert cluster.routed("first") == {"q"}
 
@@ -44,4 +44,4 @@ def test_exchanges_that_others_need_are_left() -> None:
     client.ok(m.QueueDeclare(queue="durable", durable=True))
     client.ok(m.QueueBind(queue="durable", exchange="second"))
     for name in ("first", "second", "new"):
-        assert lost(cluster.metadata.state, LIVE, "/", m.ExchangeDeclare(exchange=name)) is None
+        assert not depends_on_absent_node(cluster.metadata.state, LIVE, "/", m.ExchangeDeclare(exchange=name))

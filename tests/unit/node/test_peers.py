@@ -12,7 +12,7 @@ import pytest
 from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.core.peer_stream import WINDOW
 from brokers.engine.node.clocks import SteadyClock
-from brokers.engine.node.peers import BARRIER, FORMAT, ROOM, SESSION, Peers
+from brokers.engine.node.peers import FORMAT, LEASE, ROOM, SESSION, Peers
 from brokers.engine.storage.witness import Witness
 from tests.cluster.harness import free_base
 from tests.patience import PATIENCE
@@ -71,18 +71,18 @@ def test_a_peer_that_reads_slowly_is_waited_for(tmp_path: Path) -> None:
                 first.peers.send(second.me.id, SESSION, [large], 1)
                 first.peers.flush()
                 await asyncio.sleep(0)
-            first.peers.send(second.me.id, BARRIER, [b"urgent"])
+            first.peers.send(second.me.id, LEASE, [b"urgent"])
             first.peers.flush()
             assert first.linked.is_set()
             assert first.peers.full(second.me.id, SESSION)
-            assert not first.peers.full(second.me.id, BARRIER)
+            assert not first.peers.full(second.me.id, LEASE)
             link = first.peers.links[second.me.id]
             assert 300 * MEGABYTE - link.outbox.waiting[SESSION] < ROOM // 8
             reading.resume_reading()
             while len(second.frames) < 301:
                 second.heard.clear()
                 await second.heard.wait()
-        assert second.frames == [(BARRIER, 6)] + 300 * [(SESSION, MEGABYTE)]
+        assert second.frames == [(LEASE, 6)] + 300 * [(SESSION, MEGABYTE)]
         assert MEGABYTE > WINDOW
         await first.peers.close()
         await second.peers.close()

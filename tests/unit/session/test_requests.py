@@ -116,7 +116,7 @@ def test_a_purge_takes_the_publish_before_it() -> None:
     turns.publish(b"body")
     purged: list[int | None] = []
     turns.world.links[2].ask(True, lambda count, consumers: purged.append(count))
-    for _ in range(3):
+    for _ in range(4):
         turns.say(turns.commit())
     assert purged == [1]
     assert turns.world.state.messages == 0

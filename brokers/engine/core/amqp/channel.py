@@ -16,7 +16,7 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.assembly import PUBLISH, Assembly
 from brokers.engine.core.amqp.confirms import Confirms
 from brokers.engine.core.amqp.constants import FRAME_METHOD
-from brokers.engine.core.amqp.errors import AmqpError, unexpected_frame
+from brokers.engine.core.amqp.errors import AmqpError, exclusive_use, unexpected_frame
 from brokers.engine.core.amqp.frames import content_frames, method_frame
 from brokers.engine.core.amqp.handlers import handle
 from brokers.engine.core.amqp.limits import ITEM
@@ -370,6 +370,18 @@ class Channel:
                 self.send(notice)
             else:
                 self._notices.append(notice)
+
+    @contained
+    def revoke_consumer(self, consumer: Consumer) -> None:
+        """Cancel a consumer that has lost its queue to an exclusive consumer.
+
+        The channel is closed with 403 if the client does not support ``basic.cancel``: it must not keep believing
+        that it has exclusive access.
+        """
+        if self.connection.capable("consumer_cancel_notify"):
+            self.cancelled_by_broker(consumer)
+        else:
+            self.fail(exclusive_use(consumer.queue.name, self.connection.vhost))
 
     # Consumers and what they hold.
 

@@ -142,6 +142,10 @@ class Connection:
         """All further input has to wait: for an answer of the broker's, because of ``blocked``, or for its turn."""
         self.blocked = False
         """It has published while the node takes no publishes: see ``Flow``."""
+        self.is_throttled = False
+        """It has published to a congested queue, and its socket is not read."""
+        self.queue_alarm = ""
+        """Why a queue that it has published to accepts nothing, or an empty string."""
         self._told_blocked = False
         self.memory = 0
         """Octets that it makes the node keep, see ``InputMemory``."""
@@ -179,7 +183,8 @@ class Connection:
     @property
     def paused(self) -> bool:
         """Too much waits for the broker: do not read from the socket for now."""
-        return self.stalled or self._waiting > self.settings.max_waiting
+        is_throttled = self.is_throttled and self.state is ConnectionState.RUNNING
+        return self.stalled or is_throttled or self._waiting > self.settings.max_waiting
 
     def receive(self, data: bytes, now: float) -> None:
         """Take bytes from the socket. Never raises for what a client sent."""
@@ -270,14 +275,26 @@ class Connection:
         self.tell_blocked()
         self.proceed()
 
+    def restrict(self, *, is_throttled: bool, reason: str) -> None:
+        """Apply or lift per-queue back-pressure. A ``reason`` is sent to the client as ``connection.blocked``."""
+        if (is_throttled, reason) != (self.is_throttled, self.queue_alarm):
+            self.is_throttled, self.queue_alarm = is_throttled, reason
+            self.tell_blocked()
+            self._notify()
+
+    @property
+    def alarm(self) -> str:
+        """Why this connection's publishes wait. Empty if they do not, or only briefly to keep pace."""
+        return (self.broker.flow.alarm if self.blocked else "") or self.queue_alarm
+
     def tell_blocked(self) -> None:
         """Tell the client, if it wants to know, that an alarm blocks it, or does no more."""
-        alarm = self.broker.flow.alarm if self.blocked else ""
+        alarm = self.alarm
         if bool(alarm) == self._told_blocked or self.state is not ConnectionState.RUNNING:
             return
         self._told_blocked = bool(alarm)
         if self.capable("connection.blocked"):
-            self.send(m.ConnectionBlocked(alarm) if alarm else m.ConnectionUnblocked())
+            self.send(m.ConnectionBlocked(errors.short_text(alarm)) if alarm else m.ConnectionUnblocked())
 
     def capable(self, capability: str) -> bool:
         """Whether the client's properties claim a capability."""

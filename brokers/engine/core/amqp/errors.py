@@ -49,12 +49,16 @@ class AmqpError(Exception):
         return self
 
     def reply_text(self) -> str:
-        """``text`` as a short string can hold it: UTF-8; over 255 octets it is cut and ends in "..."."""
-        text = self.text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-        raw = text.encode()
-        if len(raw) <= _TEXT_LIMIT:
-            return text
-        return raw[: _TEXT_LIMIT - 3].decode("utf-8", "ignore") + "..."
+        return short_text(self.text)
+
+
+def short_text(text: str) -> str:
+    """Return ``text`` as valid UTF-8 of at most 255 bytes. A truncated text ends in "..."."""
+    text = text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+    raw = text.encode()
+    if len(raw) <= _TEXT_LIMIT:
+        return text
+    return raw[: _TEXT_LIMIT - 3].decode("utf-8", "ignore") + "..."
 
 
 def error(code: Reply, explanation: str, scope: Scope | None = None) -> AmqpError:

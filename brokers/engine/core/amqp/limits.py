@@ -60,7 +60,9 @@ class Flow:
     While ``held``, a connection goes on until it publishes. Then it waits with all that follows, as RabbitMQ's do.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, can_route: Callable[[], bool] = lambda: True) -> None:
+        self.can_route = can_route
+        """Whether the topology is current. Checked for every read, because a lease can expire between two ticks."""
         self.held = False
         self.alarm = ""
         """Why publishes are held; empty when they only have to keep pace, which no client is told."""

@@ -52,7 +52,8 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
         FRAME.unpack_from,
         _ACK_ARGUMENTS.unpack_from,
     )
-    held = connection.broker.flow.held
+    flow = connection.broker.flow
+    held = flow.held or not flow.can_route()
     publish = _NEVER if held else _PUBLISH
     clock, until = connection.broker.slice.clock, connection.broker.slice.end
     number = 0

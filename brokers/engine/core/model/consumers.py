@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import KW_ONLY, InitVar, dataclass, field
 from typing import Final
 
@@ -61,6 +61,8 @@ class Consumers:
         self.ranked = False
         """The single one is of the highest priority: such a one takes over once the other holds nothing."""
         self._served: ConsumerState | None = None
+        self._resumed: dict[ConsumerState, None] = {}
+        """Consumers that hold messages from an earlier leader."""
         self._first: ConsumerState | None = None
         self.exclusive = 0
         """How many want to be the only one."""
@@ -79,6 +81,19 @@ class Consumers:
     def __len__(self) -> int:
         return len(self._joined)
 
+    def __iter__(self) -> Iterator[ConsumerState]:
+        return iter(self._joined)
+
+    @property
+    def has_served(self) -> bool:
+        """Whether this leader has delivered a message to any consumer."""
+        return self._served is not None
+
+    def note_resumed(self, consumer: ConsumerState) -> None:
+        """Record that a consumer holds messages from an earlier leader, and may have been the active one."""
+        if self.single and consumer in self._joined:
+            self._resumed[consumer] = None
+
     def add(self, consumer: ConsumerState) -> None:
         """A consumer joins."""
         if self._joined and consumer.order < next(reversed(self._joined)).order:
@@ -92,6 +107,7 @@ class Consumers:
         """A consumer leaves, or is to be sent nothing more."""
         if consumer in self._joined:
             del self._joined[consumer]
+            self._resumed.pop(consumer, None)
             self._first = None
             self.exclusive -= consumer.exclusive
             self._offer(consumer, 0)
@@ -117,11 +133,20 @@ class Consumers:
 
     @property
     def active(self) -> ConsumerState | None:
-        """The single one. Where another is to take over it gets nothing more, see ``next``."""
-        served = self._served
-        if self.ranked and served is not None and served.unsettled and served in self._joined:
-            return served
-        return self.first
+        """The single active consumer.
+
+        A consumer that is to be replaced stays active, and receives nothing, until it has settled its messages.
+        """
+        first = self.first
+        for consumer in (self._served, *self._resumed):
+            if (
+                consumer is not None
+                and consumer is not first
+                and consumer.unsettled
+                and consumer in self._joined
+            ):
+                return consumer
+        return first
 
     @property
     def first(self) -> ConsumerState | None:

@@ -35,20 +35,20 @@ class UnreadyBytes:
 
     def __init__(self, weigh: Callable[[int, int], list[int]]) -> None:
         self.total = 0
-        self._weigh = weigh
+        self.weigh = weigh
         self._sizes: dict[int, int] = {}
 
     def put(self, first: int, end: int) -> None:
         """The positions [first, end) are not ready any more."""
         if all(position in self._sizes for position in range(first, end)):
             return
-        for position, size in enumerate(self._weigh(first, end), first):
+        for position, size in enumerate(self.weigh(first, end), first):
             if position not in self._sizes:
                 self._sizes[position] = size
                 self.total += size
 
     def put_rest(self, first: int, bodies: int) -> None:
-        """All that is ready is about to be ready no more, ``first`` before all others: ``bodies`` bytes."""
+        """Account for a purge of ``bodies`` bytes under its ``first`` position, without reading the messages."""
         self._sizes[first] = self._sizes.get(first, 0) + bodies
         self.total += bodies
 
@@ -170,6 +170,8 @@ class Dispatcher:
             consumer.unsettled.add(*run)
             self.held.add(*run)
         consumer.strays += named - (len(consumer.unsettled) - before)
+        if consumer.unsettled:
+            self.consumers.note_resumed(consumer)
         return gained
 
     def leave(self, key: ConsumerKey) -> ConsumerState | None:
@@ -272,6 +274,20 @@ class Dispatcher:
         if self.unready is not None:
             self.unready.take(first, end)
         self._ready.add(first, end)
+
+    def ready_bytes_below(self, end: int) -> int:
+        """Return ``ready_bytes`` without the messages from position ``end`` on. Reads those messages."""
+        if self.unready is None:
+            return self.ready_bytes
+        state = self.state
+        unready = (self.held, self.parked, self.settling, state.dying)
+        newer = sum(
+            size
+            for first, stop in state.settled.gaps(end, state.next_position)
+            for position, size in enumerate(self.unready.weigh(first, stop), first)
+            if not any(position in positions for positions in unready)
+        )
+        return max(0, self.ready_bytes - newer)
 
     def drop_next(self, end: int) -> Run | None:
         """Take the next ready messages below ``end`` out of the hands of the dispatcher, expired or not; the caller

@@ -38,6 +38,9 @@ _flat_layouts: dict[type[Any], Struct] = {
     m.Hello: Struct(">BQQQ"),
     m.Resuming: _two,
     m.Resumed: _two,
+    m.Prepare: Struct(">BQQQ"),
+    m.Prepared: Struct(">BQQQ"),
+    m.Withdraw: _two,
 }
 _layouts_with_runs: dict[type[Any], Struct] = {m.Settle: Struct(">BQQQBI"), m.Held: Struct(">BQQI")}
 """What comes before the runs, which are the last field, and how many these are."""

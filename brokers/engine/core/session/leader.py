@@ -104,6 +104,9 @@ them, and messages that are taken one at a time would else cost a round of conse
 are made together, and share what a round costs."""
 CLOSE_GRACE_MS = 3000
 """How long an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
+PREPARED_FOR_MS = 5000
+"""How long a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
+NO_NODE = 0
 
 ACK, REQUEUE, REJECT, UNSENT = Outcome
 
@@ -135,7 +138,8 @@ def _runs_of(message: Any) -> list[Run]:
     return runs
 
 
-Request = m.Get | m.Ask | m.Close
+Ask = m.Ask | m.Close | m.Prepare
+Request = m.Get | Ask
 """What a link waits to be answered."""
 
 
@@ -237,7 +241,11 @@ class QueueLeader:
         self._watermark_step = WATERMARK_STEPS[0]
         self._watermark_time = now
         self._gets: list[tuple[int, m.Get]] = []
-        self._asks: list[tuple[int, m.Ask | m.Close]] = []
+        self._asks: list[tuple[int, Ask]] = []
+        self._prepared: dict[tuple[int, int], tuple[int, int]] = {}
+        """The queue's end position and the time (ms) of each ``Prepare``, by node and request number."""
+        self._absent: set[int] = set()
+        """Unreachable nodes that had consumers. An auto-delete queue waits until they return or are lost."""
         self._published: dict[int, int] = {}
         self._hellos = (
             again << 32
@@ -292,8 +300,7 @@ class QueueLeader:
     def _greet(self, node: int) -> None:
         self._hellos += 1
         self._deaf[node] = self._hellos
-        self._drop_requests(lambda n, request: n == node)
-        self._to_admit = [answer for answer in self._to_admit if answer[0] != node]
+        self._forget_session(node)
         self.readers.remove_node(node)
         former = self._unconfirmed.setdefault(node, {})
         for key, consumer in self.dispatcher.attached.items():
@@ -303,20 +310,59 @@ class QueueLeader:
             self.dispatcher.stop(key)
         self.out.append((node, m.Hello(self.group, self.term, self._hellos)))
 
+    def _forget_session(self, node: int) -> None:
+        """Drop the requests of ``node`` and all answers that are due to it.
+
+        Serials and request numbers are unique only within one process. An answer that was meant for a node's
+        previous process must not reach the current one, which would take it for the answer to its own request.
+        A link that is still waiting repeats its request after the next ``Hello``.
+        """
+
+        def is_for_others(entry: tuple[Any, ...]) -> bool:
+            return bool(entry[0] != node)
+
+        self._drop_requests(lambda n, request: n == node)
+        self._to_admit = list(filter(is_for_others, self._to_admit))
+        self._to_answer = list(filter(is_for_others, self._to_answer))
+        self._purges = deque(purge for purge in self._purges if is_for_others(purge) or purge[3])
+        for position, (owner, _, end, count) in enumerate(list(self._purges)):
+            if (
+                owner == node
+            ):  # A purge that has begun must finish, because its bytes are already accounted for.
+                self._purges[position] = (NO_NODE, 0, end, count)
+        for index, answers in self._on_commit.items():
+            self._on_commit[index] = list(filter(is_for_others, answers))
+        self._prepared = {key: value for key, value in self._prepared.items() if is_for_others(key)}
+        self._origin_nodes = {origin: owner for origin, owner in self._origin_nodes.items() if owner != node}
+        self._published.pop(node, None)
+
     def node_down(self, node: int) -> None:
-        """``node`` is gone: its consumers hold nothing any more."""
+        """Requeue the messages that the consumers of an unreachable node hold."""
         self._in_order(self._miss, node)
 
     def _miss(self, node: int) -> None:
         self._awaited.discard(node)
         former = self._unconfirmed.pop(node, {})
-        for key in [key for key in self.dispatcher.attached if key[0] == node]:
+        keys = [key for key in self.dispatcher.attached if key[0] == node]
+        had_readers = self.readers.remove_node(node)
+        if (
+            had_readers
+            or any(former.values())
+            or any(not self.dispatcher.attached[key].holder for key in keys)
+        ):
+            self._absent.add(node)
+        for key in keys:
             self._leave(key, Return.LOST)
-        if any(former.values()):
+        self._forget_session(node)
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for the consumers of an unreachable node to return."""
+        self._in_order(self._end_absence, node)
+
+    def _end_absence(self, node: int) -> None:
+        if node in self._absent:
+            self._absent.remove(node)
             self._check_deserted()
-        if self.readers.remove_node(node):
-            self._check_deserted()
-        self._drop_requests(lambda n, request: n == node)
 
     @property
     def awaited(self) -> frozenset[int]:
@@ -534,12 +580,18 @@ class QueueLeader:
         self._to_answer.append((node, m.SettledTo(self.group, message.number)))
 
     def _attach(self, node: int, message: m.Attach) -> None:
-        in_use = not message.resumed and self._in_exclusive_use(message.exclusive)
+        key = (node, message.consumer)
+        was_attached = self._unconfirmed.get(node, {}).pop(key, None) is not None
         order = message.order
-        if not order:
+        is_resuming = message.resumed and not message.holder
+        # A consumer that was away while others were served goes to the end of the line, so that it does not
+        # displace a single active consumer.
+        is_returning = is_resuming and not was_attached and self.dispatcher.consumers.has_served
+        is_revoked = is_resuming and not self._revalidate(message.exclusive, order)
+        in_use = not message.resumed and self._in_exclusive_use(message.exclusive)
+        if not order or is_returning:
             self._joined += 1
             order = self.term << 32 | self._joined  # behind all who came under earlier leaders
-        self._unconfirmed.get(node, {}).pop((node, message.consumer), None)
         if not in_use:
             consumer = ConsumerState(
                 (node, message.consumer),
@@ -548,7 +600,7 @@ class QueueLeader:
                 exclusive=message.exclusive,
                 priority=message.priority,
                 windowed=message.windowed,
-                holder=message.holder,
+                holder=message.holder or is_revoked,
                 order=order,
                 who=message.who,
             )
@@ -558,6 +610,32 @@ class QueueLeader:
             self.deserted = False
         if not message.resumed:
             self._to_admit.append((node, m.Attached(self.group, message.consumer, in_use, order)))
+        elif is_revoked or is_returning:
+            self.out.append((node, m.Attached(self.group, message.consumer, is_revoked, order)))
+
+    def _revalidate(self, exclusive: bool, order: int) -> bool:
+        """Return whether a consumer that was admitted earlier may stay, and revoke those that conflict with it.
+
+        Of two conflicting grants the later one stands, because it was made when the earlier one had been given up.
+        A consumer that has not yet been told of its admission has no grant.
+        """
+        if not self._in_exclusive_use(exclusive):
+            return True
+        rivals = {other.key: other for other in self.dispatcher.consumers if exclusive or other.exclusive}
+        unadmitted = {(node, told.consumer) for node, told in self._to_admit if isinstance(told, m.Attached)}
+        if any(other.order > order for key, other in rivals.items() if key not in unadmitted):
+            return False
+        self._to_admit = [
+            (node, told)
+            for node, told in self._to_admit
+            if (node, getattr(told, "consumer", 0)) not in rivals
+        ]
+        for (node, number), other in rivals.items():
+            self.dispatcher.stop(other.key)
+            if not other.unsettled:
+                self.dispatcher.detach(other.key)
+            self.out.append((node, m.Attached(self.group, number, True, other.order)))
+        return True
 
     def _held(self, node: int, message: m.Held) -> None:
         consumer = self.dispatcher.attached.get((node, message.consumer))
@@ -636,7 +714,7 @@ class QueueLeader:
         return bool(self._let_go)
 
     def _check_deserted(self) -> None:
-        if not self.consumers:
+        if not self.consumers and not self._absent:
             self.deserted = True
 
     @property
@@ -673,12 +751,23 @@ class QueueLeader:
         else:
             self._gets.append((node, message))
 
-    def _ask(self, node: int, message: m.Ask | m.Close) -> None:
+    def _ask(self, node: int, message: Ask) -> None:
         self.limits.used()
         if self._coming:
             self._late.append((node, message))
         else:
             self._asks.append((node, message))
+
+    def _withdraw(self, node: int, message: m.Withdraw) -> None:
+        self._prepared.pop((node, message.request), None)
+        self._drop_requests(
+            lambda n, ask: n == node and isinstance(ask, Ask) and ask.request == message.request
+        )
+
+    def _serve_prepare(self, node: int, message: m.Prepare, now: int) -> None:
+        end = min(message.end, self.state.next_position)
+        self._prepared[node, message.request] = end, now
+        self.out.append((node, m.Prepared(self.group, message.request, end)))
 
     def close(self, reason: Reason) -> None:
         """Take nothing more from now on: the queue is to be deleted.
@@ -703,6 +792,11 @@ class QueueLeader:
         return count + sum(len(c.unsettled) for c in dispatcher.attached.values() if c.no_ack)
 
     def _serve_close(self, node: int, message: m.Close, now: int, deadline: int) -> None:
+        # Nodes of an older version send no ``Prepare``.
+        _, prepared_at = self._prepared.get((node, message.request), (0, now))
+        if now - prepared_at > PREPARED_FOR_MS:
+            self._serve_prepare(node, m.Prepare(self.group, message.request), now)
+            return
         ready = self.dispatcher.ready
         if message.if_empty:
             # Uncommitted publishes will be confirmed, and parked messages (requeued, or waiting for a retry)
@@ -714,6 +808,7 @@ class QueueLeader:
                 self._close_deadline = deadline
                 self._asks.append((node, message))
                 return
+        self._prepared.pop((node, message.request), None)
         answer = m.Answer(self.group, message.request, ready, self.consumers)
         if (message.if_empty and ready) or (message.if_unused and self.consumers):
             self.out.append((node, answer))
@@ -732,7 +827,7 @@ class QueueLeader:
         for node, message in answers:
             if isinstance(message, m.Get):
                 self._gets.append((node, message))
-            elif isinstance(message, m.Ask | m.Close):
+            elif isinstance(message, Ask):
                 self._asks.append((node, message))
             else:
                 self.out.append((node, message))
@@ -742,7 +837,8 @@ class QueueLeader:
             answer = m.Answer(self.group, message.request, self.dispatcher.ready, self.consumers)
             self.out.append((node, answer))
             return
-        self._purges.append((node, message.request, self.state.next_position, 0))
+        end, _ = self._prepared.pop((node, message.request), (self.state.next_position, 0))
+        self._purges.append((node, message.request, end, 0))
 
     def _purge_on(self) -> bool:
         """Take out what is to be purged; True when there is more than fits in one turn."""
@@ -752,7 +848,7 @@ class QueueLeader:
             dropped: list[Run] = []
             while (run := dispatcher.drop_next(end)) is not None:
                 if dispatcher.unready is not None and not dropped and not count:
-                    dispatcher.unready.put_rest(run[0], dispatcher.ready_bytes)
+                    dispatcher.unready.put_rest(run[0], dispatcher.ready_bytes_below(end))
                 dropped.append(run)
                 if len(dropped) >= RUNS_AN_ENTRY or dispatcher.over():
                     break
@@ -763,7 +859,8 @@ class QueueLeader:
             if run is not None:
                 self._purges.appendleft((node, request, end, count))
                 return True
-            self._to_answer.append((node, m.Answer(self.group, request, count, self.consumers)))
+            if node != NO_NODE:
+                self._to_answer.append((node, m.Answer(self.group, request, count, self.consumers)))
         return False
 
     def _resuming(self, node: int, message: m.Resuming) -> None:
@@ -783,6 +880,7 @@ class QueueLeader:
                     consumer.former = IntervalSet()
             if any(former.values()):
                 self._check_deserted()
+            self._end_absence(node)
 
     handlers: ClassVar[dict[type[m.Message], Callable[..., None]]] = {
         m.Publish: _publish,
@@ -796,6 +894,8 @@ class QueueLeader:
         m.Get: _get,
         m.Ask: _ask,
         m.Close: _ask,
+        m.Prepare: _ask,
+        m.Withdraw: _withdraw,
         m.Resuming: _resuming,
         m.Resumed: _resumed,
     }
@@ -884,7 +984,8 @@ class QueueLeader:
         if self._late and not self._coming:
             late, self._late = self._late, []
             self._admit(list(late))
-        if self._to_admit and self.confirmed(doubts):
+        # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
+        if self._to_admit and not self._awaited and self.confirmed(doubts):
             self.out += self._to_admit
             self._to_admit = []
         if self._work_off():
@@ -913,6 +1014,8 @@ class QueueLeader:
                 break
             if isinstance(ask, m.Close):
                 self._serve_close(node, ask, now, deadline)
+            elif isinstance(ask, m.Prepare):
+                self._serve_prepare(node, ask, now)
             else:
                 self._serve_ask(node, ask)
         return self._purge_on() or more or bool(dispatcher.expired)

@@ -7,7 +7,8 @@ that clients notice a change of leader as a pause only.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from math import inf
 from typing import Any, ClassVar, Protocol
 
@@ -62,10 +63,12 @@ class Load:
     an entry can't be written before it.
     """
 
-    __slots__ = ("allowance", "blocked", "bytes", "most")
+    __slots__ = ("allowance", "blocked", "bytes", "links", "most")
 
     def __init__(self) -> None:
         self.bytes = 0
+        self.links: dict[QueueLink, None] = {}
+        """The links that hold them."""
         self.allowance = inf
         """Bytes that may be sent on now; the last batch may take more, which the next allowance pays for."""
         self.most = inf
@@ -84,6 +87,20 @@ class Load:
         """Room for so many bytes more."""
         self.allowance = min(self.allowance, 0.0) + allowance
         self.most = most
+
+
+@dataclass(slots=True)
+class _PendingRequest:
+    message: m.Ask | m.Close
+    done: Callable[[int | None, int], None]
+    end: int = m.ALL_POSITIONS
+    """See ``messages.Prepare``."""
+    was_sent: bool = False
+    """Whether a purge or ``Close`` has been sent to a leader, which may have executed it."""
+
+    @property
+    def changes_state(self) -> bool:
+        return isinstance(self.message, m.Close) or self.message.purge
 
 
 class LinkedConsumer:
@@ -111,7 +128,8 @@ class QueueLink:
 
     ``send(node, message)`` delivers in order; ``mark`` asks for a ``flush`` at the end of this turn;
     ``congested(consumer)`` tells whether the consumer's socket is full; ``identify(consumer)`` says who it is (see
-    ``recipient``); ``origin`` is the node's boot.
+    ``recipient``); ``origin`` is the node's boot; ``supports_prepare(node)`` is false for a node of an older
+    version.
     """
 
     def __init__(
@@ -125,12 +143,18 @@ class QueueLink:
         mark: Callable[[QueueLink], None],
         congested: Callable[[Consumer], bool],
         identify: Callable[[Consumer], bytes] = lambda consumer: b"",
+        supports_prepare: Callable[[int], bool] = lambda node: True,
     ) -> None:
         self.group = group
         self.name = name
         self.leader: int | None = None
         self.term = 0
         self.published = 0
+        self.backlog_bytes = 0
+        """This link's part of ``Load.bytes``."""
+        self.committed_batches = 0
+        self.is_congested = False
+        """Publishers must be throttled. Set by ``node.backpressure``."""
         self.crashed = False
         """No replica of the queue can serve: publishes are refused."""
         self._deleted = False
@@ -145,6 +169,7 @@ class QueueLink:
         self._mark = mark
         self._congested = congested
         self._identify = identify
+        self._supports_prepare = supports_prepare
         self._dirty = False
         self._ends: list[int] = []
         self._parts: list[bytes] = []
@@ -167,7 +192,7 @@ class QueueLink:
         self._drained: dict[int, LinkedConsumer] = {}
         """Those that may be sent more, once their sockets have room."""
         self._gets: dict[int, tuple[m.Get, Callable[[Delivery | None, int], None]]] = {}
-        self._asks: dict[int, tuple[m.Ask | m.Close, Callable[[int | None, int], None]]] = {}
+        self._asks: dict[int, _PendingRequest] = {}
         self._next_request = 0
         self._limits: dict[int, Callable[[], None]] = {}
         """By request: who waits to hear that the leader goes by a limit."""
@@ -206,6 +231,8 @@ class QueueLink:
         self.published += len(self._ends)
         publish = m.Publish(self.group, batch, rest)
         self._load.bytes += publish.size
+        self._load.links[self] = None
+        self.backlog_bytes += publish.size
         self._unpublished.append((self._serial, publish, self._confirms))
         self._ends = []
         self._parts = []
@@ -222,6 +249,11 @@ class QueueLink:
         self.moving &= serial < self._serial
         self._send(leader, publish)
         return True
+
+    @property
+    def waiting_sinks(self) -> Iterator[Sink]:
+        """The publishers that wait for a confirm, with repetitions."""
+        return (c.sink for _, _, confirms in self._unpublished for c in confirms if c.sink is not None)
 
     @property
     def behind(self) -> bool:
@@ -362,21 +394,49 @@ class QueueLink:
         """``holder`` waits for its message no longer."""
         self._gets.pop(_number(holder), None)
 
-    def ask(self, purge: bool, done: Callable[[int | None, int], None]) -> None:
-        """``done(ready, consumers)``; with ``purge``, ``done(purged, consumers)``. ``done(None, 0)`` when the queue
-        was deleted before that was known."""
-        self._request(m.Ask(self.group, self._next_request, purge), done)
+    def ask(self, purge: bool, done: Callable[[int | None, int], None]) -> int:
+        """Count or purge the ready messages. Return a request number for ``withdraw``.
 
-    def close(self, if_unused: bool, if_empty: EmptyCheck, done: Callable[[int | None, int], None]) -> None:
-        """Have the queue take nothing more, as it is to be deleted; ``done(ready, consumers)`` says whether that
-        is so, see ``messages.Answer``."""
-        self._request(m.Close(self.group, self._next_request, if_unused, if_empty), done)
+        Calls ``done(ready or purged, consumers)``, or ``done(None, 0)`` if the queue is deleted first.
+        """
+        return self._request(m.Ask(self.group, self._next_request, purge), done)
 
-    def _request(self, request: m.Ask | m.Close, done: Callable[[int | None, int], None]) -> None:
-        self._asks[request.request] = (request, done)
+    def close(self, if_unused: bool, if_empty: EmptyCheck, done: Callable[[int | None, int], None]) -> int:
+        """Close the queue for deletion if the conditions hold. Return a request number for ``withdraw``.
+
+        Calls ``done(ready, consumers)``; see ``messages.Answer``.
+        """
+        return self._request(m.Close(self.group, self._next_request, if_unused, if_empty), done)
+
+    def withdraw(self, number: int) -> bool:
+        """Drop a request, so that no later leader receives it. Return whether it may still take effect."""
+        request = self._asks.pop(number, None)
+        if request is None:
+            return False
+        if request.changes_state and self.leader is not None and self._supports_prepare(self.leader):
+            self._send(self.leader, m.Withdraw(self.group, number))
+        return request.was_sent
+
+    def _request(self, message: m.Ask | m.Close, done: Callable[[int | None, int], None]) -> int:
+        request = self._asks[message.request] = _PendingRequest(message, done)
         self._next_request += 1
         self._send_gathered()
-        self._tell(request)
+        self._send_request(request)
+        return message.request
+
+    def _send_request(self, request: _PendingRequest) -> None:
+        if request.changes_state and self.leader is not None:
+            if self._supports_prepare(self.leader):
+                self._tell(m.Prepare(self.group, request.message.request, request.end))
+                return
+            request.was_sent = True
+        self._tell(request.message)
+
+    def _prepared(self, node: int, message: m.Prepared) -> None:
+        request = self._asks.get(message.request)
+        if request is not None and node == self.leader:
+            request.end, request.was_sent = message.end, True
+            self._send(node, request.message)
 
     def _tell(self, message: m.Message) -> None:
         # With no leader nothing is lost: ``_hello`` says all that is open to the next one.
@@ -465,8 +525,8 @@ class QueueLink:
         self._catch_up()
         for get, _ in self._gets.values():
             self._send(node, get)
-        for ask, _ in self._asks.values():
-            self._send(node, ask)
+        for request in self._asks.values():
+            self._send_request(request)
         self._send(node, m.Resumed(self.group, message.term))
         self._forget_limits()
 
@@ -483,6 +543,10 @@ class QueueLink:
         while waiting and waiting[0][0] <= message.serial:
             serial, publish, confirms = waiting.popleft()
             self._load.bytes -= publish.size
+            self.backlog_bytes -= publish.size
+            self.committed_batches += 1
+            if not waiting:
+                del self._load.links[self]
             taken = self._refusals.pop(serial, entries.batch_identity(publish.batch)[2])
             for confirm in confirms:
                 sink, first, last = confirm.sink, confirm.first, confirm.last
@@ -521,13 +585,17 @@ class QueueLink:
 
     def _attached(self, node: int, message: m.Attached) -> None:
         member = self._members.get(message.consumer)
-        if member is None or member.joined is None:
+        if member is None:
             return
         joined, member.joined = member.joined, None
         member.order = message.order
-        if message.in_use:
-            del self._members[message.consumer]
-        joined(message.in_use)
+        if joined is not None:
+            if message.in_use:
+                del self._members[message.consumer]
+            joined(message.in_use)
+        elif message.in_use and not member.holder:
+            self.cancel(member.consumer)
+            member.consumer.channel.revoke_consumer(member.consumer)
 
     def _following(self, node: int, message: m.Following) -> None:
         member = self._members.get(message.consumer)
@@ -588,8 +656,7 @@ class QueueLink:
 
     def _answer(self, node: int, message: m.Answer) -> None:
         if message.request in self._asks:
-            _, done = self._asks.pop(message.request)
-            done(message.ready, message.consumers)
+            self._asks.pop(message.request).done(message.ready, message.consumers)
         elif message.request in self._limits:
             self._limits.pop(message.request)()
 
@@ -631,8 +698,8 @@ class QueueLink:
         for _, done in gets.values():
             done(None, 0)
         asks, self._asks = self._asks, {}
-        for request, answered in asks.values():
-            answered(0 if isinstance(request, m.Close) else None, 0)
+        for request in asks.values():
+            request.done(0 if isinstance(request.message, m.Close) else None, 0)
         for told in self.on_closed:
             told()
         return gone
@@ -648,6 +715,7 @@ class QueueLink:
         m.Deliver: _deliver,
         m.Got: _got,
         m.Answer: _answer,
+        m.Prepared: _prepared,
     }
 
 

@@ -114,6 +114,9 @@ class Attached(NamedTuple):
     """Leader to link: the consumer is in; or not, when ``in_use`` (the queue is in exclusive use).
 
     ``order`` rises with every consumer that joins the queue, under whatever leader.
+
+    A consumer that was admitted earlier can receive this again: with ``in_use`` if it has lost the queue to an
+    exclusive consumer while its node was unreachable, or with a new ``order`` if it has lost its place in line.
     """
 
     group: int
@@ -219,6 +222,37 @@ class Close(NamedTuple):
     if_empty: EmptyCheck
 
 
+ALL_POSITIONS = (1 << 64) - 1
+
+
+class Prepare(NamedTuple):
+    """Link to leader: announce a purge or ``Close`` with the same ``request`` number. Changes nothing.
+
+    The leader notes the time and the end of the queue. The purge then removes only messages below that position,
+    and the ``Close`` is valid only for a few seconds, however long either is delayed on its way.
+    ``end`` is the position from an earlier ``Prepared``, so that a new leader repeats the same purge.
+    """
+
+    group: int
+    request: int
+    end: int = ALL_POSITIONS
+
+
+class Prepared(NamedTuple):
+    """Leader to link: send the announced request now. Sent again if a ``Close`` arrives too late."""
+
+    group: int
+    request: int
+    end: int
+
+
+class Withdraw(NamedTuple):
+    """Link to leader: drop a prepared request, unless it has been served."""
+
+    group: int
+    request: int
+
+
 class Answer(NamedTuple):
     """Leader to link: the answer to ``Ask``; ``ready`` is how many were purged when that was asked.
 
@@ -281,5 +315,8 @@ Message = (
     | Close
     | Forgotten
     | Held
+    | Prepare
+    | Prepared
+    | Withdraw
 )
 """In the order of their numbers between nodes (see ``codec``): new ones go to the end."""

@@ -1,0 +1,368 @@
+"""Topology leases: a node routes and answers clients only while its metadata is known to be current.
+
+These are quorum leases (Moraru, Andersen and Kaminsky, SoCC 2014), so they survive the loss of the metadata leader:
+
+- Every node asks its peers for a *grant* several times per ``LEASE_S``. A grant carries the metadata index that the
+  grantor has applied. It counts from the moment the holder has applied that index until ``LEASE_S`` after the
+  request was sent. A node with grants from a majority of the metadata voters holds the lease.
+- A topology change is acknowledged only after a *fence*: every node has either applied the change, or a majority of
+  the voters has applied it and reports that all earlier grants to that node have expired.
+
+The two majorities intersect, so a node that holds the lease has applied every acknowledged change. Nodes compare
+only durations, never clock readings. The argument assumes that their clocks run at about the same rate.
+
+This module does no I/O. See docs/decisions/0082-partitions.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from enum import IntEnum
+from math import inf
+from struct import Struct, error
+from typing import NamedTuple
+
+LEASE_S = 1.0
+"""Duration of a grant. The first topology change after a node fails is delayed by up to this long."""
+RENEW_INTERVAL_S = 0.2
+DRIFT_FACTOR = 1.05
+"""A grantor assumes that a grant lasts this much longer, in case its clock runs faster than the holder's."""
+MAX_TRANSIT_S = 2.0
+"""A request from a peer is discarded if the clock reading that it echoes is older than this."""
+MAX_UNDECIDED_S = 4.0
+"""A node stops granting leases when the end of its metadata log has been undecided for this long."""
+MAX_EFFECT_DELAY_S = MAX_TRANSIT_S + MAX_UNDECIDED_S + LEASE_S
+"""This long after a command was last sent, it is either applied or dropped wherever a lease is held."""
+
+
+class FrameType(IntEnum):
+    """Lease frames. Nodes older than ``peers.LEASE_FORMAT`` know only the first two, without the trailer."""
+
+    FENCE = 0
+    """Fence number, index to apply."""
+    FENCED = 1
+    """Fence number, index. Trailer: for each holder of an unexpired grant, its node ID and the seconds left."""
+    RENEW = 2
+    """The sender's clock in microseconds, its applied index. Trailer: the voters that it knows."""
+    GRANT = 3
+    """The clock reading from ``RENEW``, the grantor's applied index."""
+    RELEASE = 4
+    """The sender is shutting down and will not use its grants again."""
+
+
+_HEADER = Struct(">BQQ")
+_OUTSTANDING = Struct(">Hd")
+_VOTER = Struct(">H")
+_MICROSECONDS = 1_000_000
+
+
+class LogStatus(NamedTuple):
+    """The state of this node's metadata log."""
+
+    voters: tuple[int, ...]
+    last: int
+    term: int
+    """The current term if a leader is known and the log ends with one of its entries, otherwise 0."""
+
+
+@dataclass(slots=True)
+class _Fence:
+    number: int
+    index: int
+    waiters: list[Callable[[], None]]
+    expiries: dict[int, dict[int, float]] = field(default_factory=dict)
+    """For each node that has applied ``index``: when its earlier grants expire, by holder."""
+
+
+class TopologyLease:
+    """Holds this node's lease, grants leases to peers, and fences topology changes.
+
+    ``send(node, frame)`` queues a frame for a peer. ``clock()`` returns seconds from a clock that keeps running
+    while the machine is suspended. ``members()`` returns the IDs of all nodes of the cluster.
+    """
+
+    def __init__(
+        self,
+        me: int,
+        *,
+        send: Callable[[int, bytes], object],
+        clock: Callable[[], float],
+        log_status: Callable[[], LogStatus],
+        members: Callable[[], Collection[int]],
+    ) -> None:
+        self._me = me
+        self._send = send
+        self._clock = clock
+        self._log_status = log_status
+        self._members = members
+        self.voters: tuple[int, ...] = ()
+        """The voters of the metadata group."""
+        self._peers: dict[int, bool] = {}
+        """Connected peers, and whether each supports leases."""
+        self._peer_clocks: dict[int, int] = {}
+        self._applied = 0
+        self._is_active = False
+        self._renew_at = 0.0
+
+        self._checkpoint: tuple[float, LogStatus] | None = None
+        self._decided_at = -inf
+        """The latest time at which the log held only entries that have been applied since."""
+
+        self._expires_at = -inf
+        self._grants: dict[int, float] = {}
+        """When each peer's usable grant expires."""
+        self._early_grants: dict[int, tuple[int, float]] = {}
+        """Index and expiry of grants whose index is not applied yet."""
+
+        self._issued: dict[int, tuple[int, float]] = {}
+        """Index and expiry of the latest grant to each peer."""
+        # A previous process of this node may have issued grants.
+        self._unknown_grants_expire_at = clock() + LEASE_S * DRIFT_FACTOR
+
+        self._fence: _Fence | None = None
+        self._fence_count = 0
+        self._fenced = 0
+        self._last_addition = 0
+        self._next_waiters: list[Callable[[], None]] = []
+        self._peer_fences: list[tuple[int, int, int]] = []
+        """Node, number and index of the peers' fences that wait for this node to apply."""
+
+    # -- Holding the lease ----------------------------------------------------------------------------
+
+    def is_valid(self) -> bool:
+        """Return whether this node has applied every topology change that was acknowledged before now."""
+        return self._clock() < self._expires_at
+
+    def activate(self) -> None:
+        """Start to hold and grant leases.
+
+        Call this after applying a command from this process. Until then, the applied index can be lower than one
+        that a previous process reported for a fence.
+        """
+        self._is_active = True
+        self._renew_at = 0.0
+        self.tick()
+
+    def release(self) -> None:
+        """Give up the lease permanently, so that peers need not wait for it to expire."""
+        self._is_active = False
+        self._expires_at = -inf
+        for node, supports_leases in self._peers.items():
+            if supports_leases:
+                self._send_frame(node, FrameType.RELEASE, 0, 0)
+
+    def _update_expiry(self, now: float) -> None:
+        if not self._is_active or not self.voters:
+            return
+        # An entry that was undecided during the lapse may still commit. Clients must not see the state before it.
+        if self._expires_at <= now and self._decided_at < self._expires_at:
+            return
+        own_expiry = self._decided_at + MAX_UNDECIDED_S
+        expiries = sorted(own_expiry if v == self._me else self._grants.get(v, -inf) for v in self.voters)
+        self._expires_at = max(self._expires_at, expiries[-self._quorum])
+
+    @property
+    def _quorum(self) -> int:
+        return len(self.voters) // 2 + 1
+
+    # -- Events ---------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Renew the lease when due and complete fences whose wait is over. Call this about every 20 ms."""
+        now = self._clock()
+        is_due = now >= self._renew_at
+        if is_due or now >= self._expires_at:
+            self._check_log(now)
+        if is_due:
+            self._renew_at = now + RENEW_INTERVAL_S
+            for node in self._peers:
+                self._renew(node, now)
+            if self._is_active and self._fence is None and self._last_addition > self._fenced:
+                self._start_fence([])  # In the background, so that ``fence_additions`` rarely has to wait.
+        self._update_expiry(now)
+        self._complete_fence(now)
+
+    def _check_log(self, now: float) -> None:
+        status = self._log_status()
+        if status.voters != self.voters:
+            if self.voters:
+                # A majority of the new voters need not include anyone who knows of the old voters' grants.
+                self._unknown_grants_expire_at = now + LEASE_S * DRIFT_FACTOR
+            self.voters = status.voters
+            self._grants.clear()
+            self._early_grants.clear()
+        if not status.term:
+            self._checkpoint = None
+        elif self._applied >= status.last:
+            self._decided_at, self._checkpoint = now, None
+        elif self._checkpoint is None or self._checkpoint[1].term != status.term:
+            self._checkpoint = now, status
+        elif self._applied >= self._checkpoint[1].last:
+            self._decided_at, self._checkpoint = self._checkpoint[0], (now, status)
+
+    def _renew(self, node: int, now: float) -> None:
+        if self._peers[node]:
+            voters = b"".join(map(_VOTER.pack, self.voters))
+            self._send_frame(node, FrameType.RENEW, int(now * _MICROSECONDS), self._applied, voters)
+        else:
+            # During a rolling upgrade, an older peer counts as granting and holding a lease while it is connected.
+            self._grants[node] = now + LEASE_S
+            self._issued[node] = 0, now + LEASE_S
+
+    def applying(self, index: int) -> None:
+        """Record that the metadata entry at ``index`` is being applied. Call ``applied`` after the last entry."""
+        self._applied = index
+
+    def applied(self) -> None:
+        """Answer fences and accept grants that were waiting for the entries just applied."""
+        now = self._clock()
+        waiting, self._peer_fences = self._peer_fences, []
+        for node, number, index in waiting:
+            self._on_fence(node, number, index, now)
+        early, self._early_grants = self._early_grants, {}
+        for node, (index, expiry) in early.items():
+            self._on_grant(node, index, expiry, now)
+
+    def peer_up(self, node: int, *, supports_leases: bool) -> None:
+        self._peers[node] = supports_leases
+        self._renew(node, self._clock())
+        if self._fence is not None:
+            self._send_frame(node, FrameType.FENCE, self._fence.number, self._fence.index)
+
+    def peer_down(self, node: int) -> None:
+        """Forget a connection. Grants in both directions stay in force: the peer may not have noticed the loss."""
+        self._peers.pop(node, None)
+        self._peer_clocks.pop(node, None)
+        self._peer_fences = [fence for fence in self._peer_fences if fence[0] != node]
+
+    def receive(self, node: int, frame: bytes) -> None:
+        """Handle a frame from a peer. Raises ``ValueError`` if it is malformed."""
+        now, trailer = self._clock(), frame[_HEADER.size :]
+        try:
+            code, number, index = _HEADER.unpack_from(frame)
+            kind = FrameType(code)
+            fields = list((_OUTSTANDING if kind is FrameType.FENCED else _VOTER).iter_unpack(trailer))
+        except error as problem:
+            raise ValueError(f"malformed lease frame of {len(frame)} bytes") from problem
+        if kind is FrameType.FENCE:
+            self._on_fence(node, number, index, now)
+        elif kind is FrameType.FENCED:
+            if self._fence is not None and self._fence.number == number:
+                self._fence.expiries[node] = {holder: now + left * DRIFT_FACTOR for holder, left in fields}
+                self._complete_fence(now)
+        elif kind is FrameType.RENEW:
+            self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
+        elif kind is FrameType.GRANT:
+            self._on_grant(node, index, number / _MICROSECONDS + LEASE_S, now)
+        else:
+            self._issued.pop(node, None)
+
+    def _send_frame(self, node: int, kind: FrameType, number: int, index: int, trailer: bytes = b"") -> None:
+        self._send(node, _HEADER.pack(kind, number, index) + trailer)
+
+    # -- Grants ---------------------------------------------------------------------------------------
+
+    def _on_renew(self, node: int, sent_at: int, applied: int, voters: tuple[int, ...], now: float) -> None:
+        self._peer_clocks[node] = sent_at
+        if not self._is_active or voters != self.voters or now >= self._decided_at + MAX_UNDECIDED_S:
+            return
+        # A peer that has not applied the previous grant's index cannot use another one, which would delay fences.
+        previous_index, _ = self._issued.get(node, (0, -inf))
+        if applied >= previous_index:
+            self._issued[node] = self._applied, now + LEASE_S * DRIFT_FACTOR
+            self._send_frame(node, FrameType.GRANT, sent_at, self._applied)
+
+    def _on_grant(self, node: int, index: int, expiry: float, now: float) -> None:
+        if index > self._applied:
+            self._early_grants[node] = index, expiry
+        else:
+            self._grants[node] = max(expiry, self._grants.get(node, -inf))
+            self._update_expiry(now)
+
+    def _outstanding_grants(self, now: float) -> dict[int, float]:
+        """Return when this node's unexpired grants expire, by holder."""
+        expiries = {
+            node: max(self._issued.get(node, (0, -inf))[1], self._unknown_grants_expire_at)
+            for node in self._members()
+        }
+        return {node: expiry for node, expiry in expiries.items() if expiry > now}
+
+    # -- Fences ---------------------------------------------------------------------------------------
+
+    def note_addition(self) -> None:
+        """Record that the entry being applied can give a message a new destination."""
+        self._last_addition = self._applied
+
+    def fence(self, done: Callable[[], None]) -> None:
+        """Call ``done``, possibly at once, when every node with a lease has applied all that this node has.
+
+        Without a majority, ``done`` is not called.
+        """
+        self._fence_index(self._applied, done)
+
+    def fence_additions(self, done: Callable[[], None]) -> None:
+        """Fence only up to the latest ``note_addition``.
+
+        Use this before reporting that a queue or binding already exists: its creator may still be waiting.
+        """
+        self._fence_index(self._last_addition, done)
+
+    def _fence_index(self, index: int, done: Callable[[], None]) -> None:
+        if index <= self._fenced:
+            done()
+        elif self._fence is None:
+            self._start_fence([done])
+        elif index <= self._fence.index:
+            self._fence.waiters.append(done)
+        else:
+            self._next_waiters.append(done)
+
+    def _start_fence(self, waiters: list[Callable[[], None]]) -> None:
+        now = self._clock()
+        self._fence_count += 1
+        self._fence = fence = _Fence(self._fence_count, self._applied, waiters)
+        fence.expiries[self._me] = self._outstanding_grants(now)
+        for node in self._peers:
+            self._send_frame(node, FrameType.FENCE, fence.number, fence.index)
+        self._complete_fence(now)
+
+    def _on_fence(self, node: int, number: int, index: int, now: float) -> None:
+        if index > self._applied:
+            self._peer_fences.append((node, number, index))
+            return
+        grants = self._outstanding_grants(now) if self._peers.get(node) else {}
+        trailer = b"".join(_OUTSTANDING.pack(holder, expiry - now) for holder, expiry in grants.items())
+        self._send_frame(node, FrameType.FENCED, number, index, trailer)
+
+    def _complete_fence(self, now: float) -> None:
+        fence = self._fence
+        if fence is None or not self._is_fenced(fence, now):
+            return
+        self._fence, self._fenced = None, fence.index
+        if self._next_waiters:
+            waiters, self._next_waiters = self._next_waiters, []
+            self._start_fence(waiters)
+        for done in fence.waiters:
+            done()
+
+    def _is_fenced(self, fence: _Fence, now: float) -> bool:
+        members = self._members()
+        if self._me not in members:
+            return True  # This node has been removed, and its peers no longer answer.
+        reports = [fence.expiries[voter] for voter in self.voters if voter in fence.expiries]
+        return all(
+            sum(report.get(node, -inf) <= now for report in reports) >= self._quorum
+            for node in members
+            if node not in fence.expiries
+        )
+
+    # -- Freshness of requests ------------------------------------------------------------------------
+
+    def peer_clock(self, node: int) -> int | None:
+        """Return the latest clock reading received from a peer, to be echoed in a request to it."""
+        return self._peer_clocks.get(node)
+
+    def age_of(self, echoed_clock: int) -> float:
+        """Return an upper bound, in seconds, for the age of a request that echoes one of this node's readings."""
+        return self._clock() - echoed_clock / _MICROSECONDS

@@ -1,0 +1,225 @@
+"""Client requests that wait for the cluster: timeouts, withdrawal, and how a failure is reported.
+
+A request that is refused never takes effect. Once a step that changes state has left this node, the request can no
+longer be refused: it fails with ``OutcomeUnknownError``, and only after that step can no longer remove anything
+that is confirmed later.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Hashable
+from math import inf
+from typing import NamedTuple
+
+from brokers.engine.core.amqp import errors
+from brokers.engine.core.amqp.errors import AmqpError
+from brokers.engine.core.lease import MAX_EFFECT_DELAY_S
+
+NO_LEADER_TIMEOUT_S = 15.0
+"""How long a request waits for a queue or cluster that has no leader."""
+LEADER_TIMEOUT_S = 60.0
+"""How long a request waits for a leader, whose disks may be slow."""
+NOWAIT_GRACE_S = 1.0
+"""How long a ``nowait`` request continues after its client has left. Such clients do not wait before they close."""
+TIMEOUT_CHECK_INTERVAL_S = 0.25
+RESUME_BATCH_SIZE = 256
+"""Maximum number of deferred requests that resume in one tick."""
+
+_log = logging.getLogger(__name__)
+
+
+class OutcomeUnknownError(AmqpError):
+    """The request was not answered in time, and it may have taken effect."""
+
+
+class Dependency(NamedTuple):
+    """The queue or cluster that a request is waiting for."""
+
+    name: str
+    make_error: Callable[[str], AmqpError]
+    has_leader: Callable[[], bool]
+
+
+Withdraw = Callable[[], float | None]
+"""Stops a step from being sent again. Returns the current time if it may still change state, otherwise None."""
+
+
+def _nothing_to_withdraw() -> None:
+    """Withdraw a step that has sent nothing."""
+
+
+class Request:
+    """One request, from its arrival to its answer. It waits for one step at a time."""
+
+    __slots__ = (
+        "_done",
+        "_requests",
+        "_withdraw",
+        "deadline",
+        "dependency",
+        "failure",
+        "is_nowait",
+        "last_sent_at",
+        "owner",
+        "started_at",
+    )
+
+    def __init__(
+        self, requests: Requests, owner: Hashable, done: Callable[..., None], now: float, *, is_nowait: bool
+    ) -> None:
+        self._requests = requests
+        self._done: Callable[..., None] | None = done
+        self._withdraw: Withdraw = _nothing_to_withdraw
+        self.owner = owner
+        self.is_nowait = is_nowait
+        self.started_at = now
+        self.deadline = inf
+        self.dependency: Dependency | None = None
+        self.last_sent_at: float | None = None
+        """When a step that can change state last left this node."""
+        self.failure: AmqpError | None = None
+        """Set after a timeout, while the answer is held back."""
+
+    def wait_for(self, dependency: Dependency, withdraw: Withdraw = _nothing_to_withdraw) -> None:
+        """Describe the step that is about to start."""
+        self.dependency, self._withdraw = dependency, withdraw
+
+    def step(self, callback: Callable[..., None]) -> Callable[..., None]:
+        """Wrap ``callback`` to run only while the request is pending. An exception in it fails the request."""
+
+        def run(*values: object) -> None:
+            if self._done is None or self.failure is not None:
+                return
+            try:
+                callback(*values)
+            except Exception:
+                _log.exception("A client request failed")
+                self.withdraw()
+                self.finish(errors.internal_error("see the node's log"))
+
+        return run
+
+    def mark_effective(self) -> None:
+        """Record that a step has changed state, so that the request can no longer be refused."""
+        if self.last_sent_at is None:
+            self.last_sent_at = -inf
+
+    def withdraw(self) -> None:
+        """Stop the current step from being sent again."""
+        withdraw, self._withdraw = self._withdraw, _nothing_to_withdraw
+        sent_at = withdraw()
+        if sent_at is not None:
+            self.last_sent_at = sent_at
+
+    def finish(self, *answer: object) -> None:
+        """Pass ``answer`` to the requester, unless the request has already ended."""
+        done = self._done
+        self._end()
+        if done is not None:
+            done(*answer)
+
+    def cancel(self) -> None:
+        """Withdraw the request without an answer, because the requester is gone."""
+        self.withdraw()
+        self._end()
+
+    def _end(self) -> None:
+        self._done, self._withdraw = None, _nothing_to_withdraw
+        self._requests.remove(self)
+
+
+class Requests:
+    """The pending requests of a node.
+
+    ``clock()`` excludes time during which the process was paused. ``is_cut_off()`` reports that the node has had no
+    majority for so long that requests should fail without waiting for their timeout.
+    """
+
+    def __init__(self, clock: Callable[[], float], is_cut_off: Callable[[], bool]) -> None:
+        self._clock = clock
+        self._is_cut_off = is_cut_off
+        self._pending: dict[Request, None] = {}
+        self._by_owner: dict[Hashable, Request] = {}
+        self._deferred: dict[Request, tuple[Callable[[], bool], Callable[[], None]]] = {}
+        self._check_at = 0.0
+
+    def start(self, done: Callable[..., None], owner: Hashable = None, *, is_nowait: bool = False) -> Request:
+        """Register a request. ``owner`` is its channel, which has at most one request at a time."""
+        request = Request(self, owner, done, self._clock(), is_nowait=is_nowait)
+        self._pending[request] = None
+        if owner is not None:
+            self._by_owner[owner] = request
+        return request
+
+    def remove(self, request: Request) -> None:
+        self._pending.pop(request, None)
+        self._deferred.pop(request, None)
+        if self._by_owner.get(request.owner) is request:
+            del self._by_owner[request.owner]
+
+    def defer(self, request: Request, condition: Callable[[], bool], resume: Callable[[], None]) -> None:
+        """Call ``resume`` in a later tick in which ``condition()`` is true, unless the request ends first."""
+        self._deferred[request] = condition, resume
+
+    def abandon(self, owner: Hashable) -> None:
+        """Withdraw the request of a channel that has closed."""
+        request = self._by_owner.pop(owner, None)
+        if request is None:
+            return
+        if request.is_nowait and request.dependency is not None and request.dependency.has_leader():
+            request.deadline = self._clock() + NOWAIT_GRACE_S
+        else:
+            request.cancel()
+
+    def tick(self) -> None:
+        """Resume deferred requests and fail those that have timed out."""
+        now = self._clock()
+        if now >= self._check_at:
+            self._check_at = now + TIMEOUT_CHECK_INTERVAL_S
+            is_cut_off = self._is_cut_off()
+            for request in list(self._pending):
+                self._check_timeout(request, now, is_cut_off=is_cut_off)
+        budget = RESUME_BATCH_SIZE
+        for request, (condition, resume) in list(self._deferred.items()):
+            if budget and request in self._deferred and condition():
+                budget -= 1
+                del self._deferred[request]
+                request.step(resume)()
+
+    def _check_timeout(self, request: Request, now: float, *, is_cut_off: bool) -> None:
+        if now >= request.deadline:
+            request.cancel()
+            return
+        if request.failure is None and request.dependency is not None:
+            reason = _timeout_reason(request.dependency, now - request.started_at, is_cut_off=is_cut_off)
+            if reason:
+                request.withdraw()
+                request.failure = _failure(
+                    request.dependency, reason, was_sent=request.last_sent_at is not None
+                )
+        if request.failure is not None and (
+            request.last_sent_at is None or now >= request.last_sent_at + MAX_EFFECT_DELAY_S
+        ):
+            request.finish(request.failure)
+
+
+def _timeout_reason(dependency: Dependency, waited_s: float, *, is_cut_off: bool) -> str:
+    """Return why a request fails now, or an empty string if it may wait longer."""
+    name = dependency.name
+    if dependency.has_leader():
+        if waited_s >= LEADER_TIMEOUT_S:
+            return f"{name} has a leader, which has not answered for {LEADER_TIMEOUT_S:g} s; check the nodes' disks"
+    elif is_cut_off:
+        return f"{name} is unavailable: this node cannot reach a majority of the cluster; try another node"
+    elif waited_s >= NO_LEADER_TIMEOUT_S:
+        return f"{name} has had no leader for {NO_LEADER_TIMEOUT_S:g} s: a majority of its replicas is unreachable"
+    return ""
+
+
+def _failure(dependency: Dependency, reason: str, *, was_sent: bool) -> AmqpError:
+    if not was_sent:
+        return dependency.make_error(reason)
+    # First in the text, which AMQP truncates to 255 bytes.
+    error = dependency.make_error(f"the outcome is unknown: {reason}")
+    return OutcomeUnknownError(error.code, error.text)
