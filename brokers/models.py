@@ -101,9 +101,11 @@ class Cluster(models.Model):
         reached = Cluster.objects.all() if self.all_reached is None else self.all_reached()
         return [cluster for cluster in reached if cluster.pk != self.pk and cluster.reach.whole]
 
-    def backups_without_demo(self) -> models.QuerySet[Backup]:
-        """Return the cluster's backups except the demo's, which must not make real data look protected."""
-        return self.backups.exclude(name__in=Demo.objects.values("backup_name"))
+    def complete_backups(self) -> models.QuerySet[Backup]:
+        """Return finished backups, except partial ones and the demo's, which must not make data look protected."""
+        return self.backups.filter(completed__isnull=False, partial=False).exclude(
+            name__in=Demo.objects.values("backup_name")
+        )
 
     def queues(self) -> list[adapters.base.Queue]:
         """The queues within ``reach``, as the cluster tells them now. Raises ``ClusterError``."""
@@ -175,6 +177,8 @@ class Operation(models.Model):
 
     OPEN = (State.PLANNED, State.CONFIRMED, State.RUNNING, State.PAUSED)
     """States in which there is still something to come."""
+    PARTIAL = "partial"
+    """The ``ending`` of an operation that created or used a partial backup."""
 
     kind = models.CharField(max_length=40)
     cluster = models.ForeignKey(Cluster, on_delete=models.PROTECT, related_name="operations")
@@ -250,7 +254,9 @@ class Operation(models.Model):
 
     @property
     def ending(self) -> str:
-        """Its state; of a redrive that is done, whether messages died again."""
+        """The state, or a more specific one if the result is partial or redriven messages died again."""
+        if self.state == self.State.DONE and self.result.get("partial"):
+            return self.PARTIAL
         died_again = self.result.get("came_back") or self.result.get("elsewhere")
         return "died-again" if self.state == self.State.DONE and died_again else self.state
 
@@ -348,6 +354,7 @@ class Backup(models.Model):
     completed = models.DateTimeField(null=True, help_text="Empty while it is being made, or failed.")
     definitions = models.JSONField(default=dict, help_text="The manifest's entry of the definitions file.")
     left_out = NamesField(default=list, help_text="What it was asked for and does not hold, and why.")
+    partial = models.BooleanField(default=False, help_text="It finished without some unavailable queues.")
     cluster_uid = models.CharField(max_length=64, blank=True)
     messages = models.PositiveBigIntegerField(default=0)
     size = models.PositiveBigIntegerField(default=0, help_text="Bytes of messages.")
@@ -364,6 +371,11 @@ class Backup(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def unavailable(self) -> list[dict[str, Any]]:
+        """The entries of ``left_out`` that make the backup partial."""
+        return [row for row in self.left_out if row.get("unavailable")]
 
 
 class BackupQueue(models.Model):

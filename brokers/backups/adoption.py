@@ -56,6 +56,7 @@ def adopt(cluster: Cluster, manifest: Manifest) -> Backup:
             completed=moment_of(manifest.ended),
             definitions=asdict(manifest.definitions),
             left_out=[asdict(row) for row in manifest.left_out],
+            partial=manifest.partial,
             cluster_uid=manifest.cluster_id,
             messages=manifest.messages,
             size=manifest.bytes,

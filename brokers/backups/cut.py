@@ -8,10 +8,10 @@ from one queue to another in between is in both rather than in neither.
 
 from __future__ import annotations
 
+import logging
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -25,16 +25,14 @@ from brokers.adapters.base import (
     Replica,
 )
 from brokers.adapters.content import Content, Opened, Runs, SourceKey
-from brokers.backups.errors import BackupError
 from brokers.backups.selection import BackupScope
-from brokers.shared.translatable import gettext
+
+logger = logging.getLogger(__name__)
 
 QUEUES_A_CALL: Final = 50
 TRIES: Final = 40
 PAUSE: Final = 0.25
 """Seconds between tries while a queue has no leader or a node went away."""
-ASKED_AGAIN: Final = (Refused, NotFound, ClusterUnavailable, OutcomeUnknown)
-"""What another look at the cluster may mend."""
 
 
 T = TypeVar("T")
@@ -66,6 +64,15 @@ class CutQueue:
     nodes: Sequence[str]
 
 
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """The queues to read, the sources that stayed unavailable, and the Unix time of the cut."""
+
+    queues: Sequence[CutQueue]
+    unavailable: Sequence[Source]
+    time: float
+
+
 def sources(queues: Sequence[Queue], content: Content, wanted: BackupScope) -> dict[SourceKey, Source]:
     """All of a cluster that can be read and is ``wanted``; ``queues`` are its."""
     found: list[Source] = [
@@ -83,31 +90,31 @@ def sources(queues: Sequence[Queue], content: Content, wanted: BackupScope) -> d
     return {source.key: source for source in found}
 
 
-def cut(
-    cluster: Cluster, queues: Sequence[Queue], content: Content, wanted: BackupScope
-) -> tuple[list[CutQueue], float]:
-    """The cut of all sources that are ``wanted``, and when it was made (seconds since the epoch). ``queues`` are as
-    they were a moment ago; the cluster is asked again only where that has changed.
+def cut(cluster: Cluster, queues: Sequence[Queue], content: Content, wanted: BackupScope) -> Cut:
+    """Cut all sources that are ``wanted``. ``queues`` is a recent snapshot, which is refreshed only for retries.
 
-    Raises BackupError when queues stay without a leader, ClusterUnavailable when no node answers.
+    Raise ClusterUnavailable if no node answers.
     """
 
     def look() -> dict[SourceKey, Source]:
         return sources(cluster.snapshot().queues, content, wanted)
 
     first = sources(queues, content, wanted)
-    opened = _repeat(lambda rows, left: _open(rows, content, left), first, look, set(first))
+    attempts: Counter[tuple[SourceKey, str]] = Counter()
+    opened, unopened = _repeat(
+        lambda rows, left: _open(rows, content, left, attempts), first, look, set(first)
+    )
     made = time.time()
-    ends = _repeat(lambda rows, left: _ends(rows, content, left), first, look, set(opened))
+    ends, leaderless = _repeat(lambda rows, left: _ends(rows, content, left), first, look, set(opened))
     found = []
-    for key in sorted(opened):
+    for key in sorted(ends):
         node, state = opened[key]
         group, end = ends[key]
         if group != state.group:
             continue  # deleted and declared anew while the cut was made: it is a queue of after the cut
         nodes = [node, *(r.node for r in first[key].replicas if r.node != node and r.present)]
         found.append(CutQueue(first[key], group, _extend(state.runs, state.next, end), nodes))
-    return found, made
+    return Cut(found, [first[key] for key in sorted(unopened | leaderless)], made)
 
 
 def _repeat(
@@ -115,39 +122,45 @@ def _repeat(
     rows: Rows,
     look: Callable[[], Rows],
     left: set[SourceKey],
-) -> dict[SourceKey, T]:
-    """Ask until there is an answer for all, each time after another ``look``; queues that are deleted meanwhile are
-    left out."""
+) -> tuple[dict[SourceKey, T], set[SourceKey]]:
+    """Retry ``step`` for the queues in ``left``. Return the answers, and the queues that never answered.
+
+    A queue that is deleted in the meantime is in neither.
+    """
     found: dict[SourceKey, T | None] = {}
     for _ in range(TRIES):
         found.update(step(rows, left))
         left -= found.keys()
         if not left:
-            return {key: value for key, value in found.items() if value is not None}
+            break
         time.sleep(PAUSE)
         rows = look()
-    names = ", ".join(f"{key[1]!r} in {key[0]!r}" for key in sorted(left)[:5])
-    raise BackupError(
-        gettext("%(count)s queues have no leader and can't be saved now: %(names)s")
-        % {"count": len(left), "names": names}
-    )
+    return {key: value for key, value in found.items() if value is not None}, left
 
 
-def _open(rows: Rows, content: Content, left: set[SourceKey]) -> dict[SourceKey, tuple[str, Opened] | None]:
-    """Open queues on followers where there are any, spread over the nodes."""
+def _open(
+    rows: Rows, content: Content, left: set[SourceKey], attempts: Counter[tuple[SourceKey, str]]
+) -> dict[SourceKey, tuple[str, Opened] | None]:
+    """Open queues, preferably on followers and spread over the nodes. A retry uses another replica."""
     found: dict[SourceKey, tuple[str, Opened] | None] = {key: None for key in left if key not in rows}
     by_node: dict[str, list[SourceKey]] = defaultdict(list)
     load: Counter[str] = Counter()
     for key in sorted(left & rows.keys()):
-        running = [r for r in rows[key].replicas if r.role in ("leader", "follower")]
-        if running:
-            best = min(running, key=lambda r: (r.role == "leader", r.lag is None, load[r.node], r.node))
-            load[best.node] += 1
-            by_node[best.node].append(key)
-    for node, part in _calls(by_node):
-        with suppress(*ASKED_AGAIN):
-            found |= {key: (node, state) for key, state in zip(part, content.open(node, part), strict=True)}
-    return found
+        candidates = [
+            (attempts[key, r.node], r.role == "leader", r.lag is None, load[r.node], r.node)
+            for r in rows[key].replicas
+            if r.role in ("leader", "follower")
+        ]
+        if candidates:
+            best = min(candidates)[-1]
+            attempts[key, best] += 1
+            load[best] += 1
+            by_node[best].append(key)
+
+    def open_batch(node: str, keys: Sequence[SourceKey]) -> dict[SourceKey, tuple[str, Opened]]:
+        return {key: (node, state) for key, state in zip(keys, content.open(node, keys), strict=True)}
+
+    return found | _call_in_batches(open_batch, by_node)
 
 
 def _ends(rows: Rows, content: Content, left: set[SourceKey]) -> dict[SourceKey, tuple[int, int] | None]:
@@ -157,17 +170,31 @@ def _ends(rows: Rows, content: Content, left: set[SourceKey]) -> dict[SourceKey,
     for key in sorted(left & rows.keys()):
         if (leader := rows[key].leader) is not None:
             by_node[leader].append(key)
-    for node, part in _calls(by_node):
-        with suppress(*ASKED_AGAIN):
-            ends = content.ends(node, part)
-            found |= {key: ends[key] for key in part}
-    return found
+    return found | _call_in_batches(content.ends, by_node)
 
 
-def _calls(by_node: Mapping[str, Sequence[SourceKey]]) -> Iterable[tuple[str, Sequence[SourceKey]]]:
+def _call_in_batches(
+    call: Callable[[str, Sequence[SourceKey]], Mapping[SourceKey, T]],
+    by_node: Mapping[str, Sequence[SourceKey]],
+) -> dict[SourceKey, T]:
+    """Return the answers of ``call(node, keys)``. The caller retries or reports the queues without an answer."""
+    answers: dict[SourceKey, T] = {}
     for node, keys in by_node.items():
-        for first in range(0, len(keys), QUEUES_A_CALL):
-            yield node, keys[first : first + QUEUES_A_CALL]
+        batches = deque(keys[first : first + QUEUES_A_CALL] for first in range(0, len(keys), QUEUES_A_CALL))
+        while batches:
+            batch = batches.popleft()
+            try:
+                answers.update(call(node, batch))
+            except (ClusterUnavailable, OutcomeUnknown) as error:
+                logger.info("node %s did not answer during a backup: %s", node, error)
+                break
+            except (Refused, NotFound) as error:
+                # One queue fails the whole call. Split the batch so that the other queues are still saved.
+                if middle := len(batch) // 2:
+                    batches += (batch[:middle], batch[middle:])
+                else:
+                    logger.info("node %s cannot back up %s now: %s", node, batch[0], error)
+    return answers
 
 
 def _extend(runs: Runs, known: int, end: int) -> Runs:

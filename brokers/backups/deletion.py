@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
 from brokers.adapters.base import ClusterError
@@ -34,21 +34,32 @@ def thin_out(row: BackupSchedule) -> None:
 
 
 def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, monthly: int) -> list[Backup]:
-    """Those of the completed ``backups`` that may go.
+    """Return the finished ``backups`` that may be deleted, newest first.
 
-    The ``last`` ones are kept, whatever day they are of: the newest of a day may show what an accident had left.
-    Of the last ``daily`` days, ``weekly`` weeks and ``monthly`` months that have any, the newest is kept; so
-    are the newest of all and the newest that was verified.
+    The retention rules are applied to all backups, and again to the complete ones alone. A partial backup
+    therefore never displaces a complete one.
     """
     newest_first = sorted(backups, key=lambda backup: backup.created, reverse=True)
-    kept = {id(backup) for backup in newest_first[: max(1, last)]}
-    kept |= {id(backup) for backup in [b for b in newest_first if b.verified is not None][:1]}
+    complete = [backup for backup in newest_first if not backup.partial]
+    limits = (last, daily, weekly, monthly)
+    retained = {id(backup) for group in (newest_first, complete) for backup in _retained(group, *limits)}
+    return [backup for backup in newest_first if id(backup) not in retained]
+
+
+def _retained(
+    newest_first: Sequence[Backup], last: int, daily: int, weekly: int, monthly: int
+) -> Iterator[Backup]:
+    """Yield the ``last`` backups, the newest verified one, and the newest of each recent day, week and month.
+
+    The ``last`` ones are retained regardless of their day, because a day's newest backup may postdate an accident.
+    """
+    yield from newest_first[: max(1, last)]
+    yield from [backup for backup in newest_first if backup.verified is not None][:1]
     for count, period in ((daily, "%Y-%m-%d"), (weekly, "%G-%V"), (monthly, "%Y-%m")):
         seen: dict[Hashable, Backup] = {}
         for backup in newest_first:
             seen.setdefault(backup.created.strftime(period), backup)
-        kept |= {id(backup) for backup in list(seen.values())[:count]}
-    return [backup for backup in newest_first if id(backup) not in kept]
+        yield from list(seen.values())[:count]
 
 
 def delete(backup: Backup, *, force: bool = False) -> None:
@@ -61,7 +72,7 @@ def delete(backup: Backup, *, force: bool = False) -> None:
             _("Backup %(name)s is being read by operation %(number)s: wait for its end, or cancel it.")
             % {"name": backup.name, "number": reader}
         )
-    if not force and backup.verified is not None and not _others_proven(backup):
+    if not force and backup.verified is not None and not backup.partial and not _others_proven(backup):
         raise BackupError(
             _("Backup %(name)s is the last backup that was proven: verify another one first, or use --force.")
             % {"name": backup.name}
@@ -84,4 +95,4 @@ def _reader(backup: Backup) -> int | None:
 
 
 def _others_proven(backup: Backup) -> bool:
-    return backup.cluster.backups_without_demo().filter(verified__isnull=False).exclude(pk=backup.pk).exists()
+    return backup.cluster.complete_backups().filter(verified__isnull=False).exclude(pk=backup.pk).exists()

@@ -17,8 +17,8 @@ from brokers.backups.signed import opened, sealed
 from brokers.backups.store import FILE, Store
 from brokers.shared.translatable import gettext as _
 
-FORMAT: Final = 3
-"""Format 1 knew no delayed exchanges and did not say what was left out; format 2 knew no histories."""
+FORMAT: Final = 4
+"""Format 2 added delayed exchanges and ``left_out``, format 3 histories, and format 4 partial backups."""
 FILE_NAME: Final = "manifest.json"
 HOLDS: Final = "manifest"
 MAX_MANIFEST: Final = 256 << 20
@@ -92,12 +92,28 @@ def position_at(moments: Moments, second: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """A queue that the backup was asked for and does not hold, and why."""
+    """A requested queue whose messages the backup does not contain, and the reason."""
 
     vhost: str
     name: str
     messages: int
     why: str
+    unavailable: bool = False
+    """True if the queue is normally saved but could not be read, which makes the backup partial.
+
+    If the queue failed while it was being read, ``Manifest.queues`` also lists it, with its oldest messages.
+    """
+    delayed: bool = False
+
+    @property
+    def key(self) -> SourceKey:
+        """The key of the queue or delayed exchange."""
+        return (self.vhost, self.name, DELAYED) if self.delayed else (self.vhost, self.name)
+
+
+def unavailable_entry(key: SourceKey, messages: int, why: str) -> dict[str, Any]:
+    """Return the ``Backup.left_out`` entry for a queue that could not be read."""
+    return asdict(LeftOut(key[0], key[1], messages, why, unavailable=True, delayed=len(key) > 2))
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +130,14 @@ class Manifest:
     definitions: File
     queues: tuple[SavedQueue, ...] = ()
     left_out: tuple[LeftOut, ...] = ()
+    partial: bool = False
+    """True if any entry of ``left_out`` was unavailable."""
     format: int = field(default=FORMAT)
+
+    @property
+    def unavailable(self) -> list[SourceKey]:
+        """The queues whose messages are missing or incomplete because they could not be read."""
+        return [row.key for row in self.left_out if row.unavailable]
 
     @property
     def messages(self) -> int:

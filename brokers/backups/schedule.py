@@ -45,11 +45,7 @@ def start(
 
 def recovery_point(cluster: Cluster) -> datetime | None:
     """The moment that the newest complete backup of the whole cluster shows."""
-    found = (
-        cluster.backups.filter(completed__isnull=False, operation__params__queues=None)
-        .order_by("-cut")
-        .first()
-    )
+    found = cluster.complete_backups().filter(operation__params__queues=None).order_by("-cut").first()
     return None if found is None else found.cut
 
 

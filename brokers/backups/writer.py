@@ -6,13 +6,14 @@ import json
 import time
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from django.db import transaction
 from django.utils import timezone
 
 from brokers.adapters.base import (
@@ -28,11 +29,20 @@ from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.shovels import lasting
 from brokers.backups.cut import cut
 from brokers.backups.keys import Keys
-from brokers.backups.manifest import DEFINITIONS, File, LeftOut, Manifest, SavedQueue, position_at
+from brokers.backups.manifest import (
+    DEFINITIONS,
+    File,
+    LeftOut,
+    Manifest,
+    SavedQueue,
+    position_at,
+    unavailable_entry,
+)
 from brokers.backups.parts import PART_BYTES, part_path, put, put_blocks
 from brokers.backups.selection import BackupScope, Selection
 from brokers.backups.store import Store
 from brokers.models import Backup, BackupQueue
+from brokers.shared.translatable import gettext as _
 
 AHEAD: Final = 2
 """Parts that are compressed and stored while the next are read."""
@@ -40,6 +50,14 @@ ALIVE: Final = 2.0
 """Seconds after which it is said that a backup goes on: who says nothing for long counts as lost."""
 RENEW: Final = 30.0
 """Seconds after which the queues still to be read are asked to keep what they have."""
+READ_GRACE_S: Final = 30.0
+"""How long unreadable queues are retried, after all other queues are saved, before the backup ends as partial."""
+RETRY_INTERVAL_S: Final = 1.0
+READ_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, NotFound)
+
+
+class _QueueUnreadable(Exception):
+    """No replica of one queue can be read. Unlike an error of the store, this does not affect other queues."""
 
 
 class BackupWriter:
@@ -60,11 +78,51 @@ class BackupWriter:
             yield 0, "the cut is made"
         done = sum(self._backup.queues.values_list("size", flat=True))
         with ThreadPoolExecutor(AHEAD) as pool, ThreadPoolExecutor(1) as fetcher:
-            for queue in self._backup.queues.filter(done=False):
-                for size in self._queue(queue, pool, fetcher):
-                    done += size
-                    yield done, f"saving {queue}"
+            for size, note in self._save_queues(pool, fetcher):
+                done += size
+                yield done, note
         finish(self._backup, self._backup.cluster.name, self._keys, self._store)
+
+    def _save_queues(
+        self, pool: ThreadPoolExecutor, fetcher: ThreadPoolExecutor
+    ) -> Iterator[tuple[int, str]]:
+        """Save the remaining queues, yielding (bytes saved, progress note). All failures share one grace period."""
+        deadline: float | None = None
+        while True:
+            is_last_pass = deadline is not None and time.monotonic() >= deadline
+            errors: dict[BackupQueue, str] = {}
+            for queue in self._backup.queues.filter(done=False):
+                try:
+                    for size in self._queue(queue, pool, fetcher):
+                        if size:
+                            deadline = None
+                        yield size, f"saving {queue}"
+                except _QueueUnreadable as error:
+                    errors[queue] = str(error)
+            if not errors:
+                return
+            # This raises if the whole cluster is unreachable. The worker then waits for the cluster instead.
+            self._cluster.snapshot()
+            if deadline is None:
+                deadline = time.monotonic() + READ_GRACE_S
+            elif is_last_pass:
+                self._mark_unavailable(errors)
+                return
+            yield 0, _("waiting: %s") % next(iter(errors.values()))
+            time.sleep(RETRY_INTERVAL_S)
+
+    @transaction.atomic
+    def _mark_unavailable(self, errors: Mapping[BackupQueue, str]) -> None:
+        """Record that these queues could not be read. The parts that are already stored stay in the backup."""
+        for row, error in errors.items():
+            why = _("No replica could be read: %s") % error
+            self._backup.left_out.append(unavailable_entry(row.key, max(0, row.held - row.messages), why))
+            if row.parts:
+                row.done, row.runs = True, b""
+                row.save(update_fields=["done", "runs"])
+            else:
+                row.delete()
+        self._backup.save(update_fields=["left_out"])
 
     def _cut(self, selection: Selection) -> None:
         backup = self._backup
@@ -72,7 +130,11 @@ class BackupWriter:
         wanted = BackupScope(selection)
         queues = self._cluster.snapshot().queues
         backup.left_out = [asdict(row) for row in left_out(queues, self._content, wanted)]
-        found, made = cut(self._cluster, queues, self._content, wanted)
+        result = cut(self._cluster, queues, self._content, wanted)
+        why = _("The queue had no reachable leader.")
+        backup.left_out += [
+            unavailable_entry(source.key, source.messages, why) for source in result.unavailable
+        ]
         held = {queue.key: queue.messages or 0 for queue in self._cluster.snapshot().queues}
         uid, definitions = self._content.definitions()
         raw = json.dumps(lasting(definitions)).encode()
@@ -90,12 +152,12 @@ class BackupWriter:
                 held=held.get(item.source.key[:2], 0),
                 runs=_pack([position for run in item.runs for position in run]),
             )
-            for number, item in enumerate(found, 1)
+            for number, item in enumerate(result.queues, 1)
         )
         backup.definitions = asdict(file)
         backup.cluster_uid = uid
         backup.encrypted = self._keys.encrypting is not None
-        backup.cut = datetime.fromtimestamp(made, UTC)
+        backup.cut = datetime.fromtimestamp(result.time, UTC)
         backup.save()
 
     def _queue(
@@ -103,23 +165,40 @@ class BackupWriter:
     ) -> Iterator[int]:
         """Read one queue; gives the bytes of the bodies in each part once it is stored and written down.
 
-        While that takes long, 0.
+        While that takes long, 0. Raises ``_QueueUnreadable``; another call resumes after the last stored part.
         """
         assert self._backup.cut is not None  # noqa: S101  made before anything is read
         if not row.parts:
             asked = fetcher.submit(self._content.moments, row.key, int(self._backup.cut.timestamp()))
             while wait([asked], ALIVE).not_done:
                 yield 0
-            if found := asked.result():
-                row.moments = list(found)
+            try:
+                moments = asked.result()
+            except READ_ERRORS as error:
+                raise _QueueUnreadable(str(error)) from error
+            if moments:
+                row.moments = list(moments)
                 row.save(update_fields=["moments"])
+        yield from self._store_parts(row, pool, fetcher)
+        row.done = True
+        row.runs = b""
+        row.save(update_fields=["done", "runs"])
+
+    def _store_parts(
+        self, row: BackupQueue, pool: ThreadPoolExecutor, fetcher: ThreadPoolExecutor
+    ) -> Iterator[int]:
+        failure: _QueueUnreadable | None = None
         pending: deque[tuple[Future[File], list[int], int, int]] = deque()
         parts = self._parts(row, fetcher)
         number = len(row.parts)
         over = False
         while not over or pending:
             while not over and len(pending) <= AHEAD and not (pending and pending[0][0].done()):
-                part = next(parts, None)
+                try:
+                    part = next(parts, None)
+                except _QueueUnreadable as error:
+                    # Record the pending parts first: a retry would otherwise write to the same paths.
+                    part, failure = None, error
                 if part is None:
                     over = True
                     break
@@ -141,9 +220,8 @@ class BackupWriter:
                 row.size += size
                 row.save(update_fields=["parts", "runs", "gone", "messages", "size"])
                 yield size
-        row.done = True
-        row.runs = b""
-        row.save(update_fields=["done", "runs"])
+        if failure is not None:
+            raise failure
 
     def _parts(
         self, row: BackupQueue, fetcher: ThreadPoolExecutor
@@ -193,12 +271,12 @@ class BackupWriter:
         for node in nodes:
             try:
                 chunk = self._content.read(node, row.key, row.group, pairs, skip)
-            except (ClusterUnavailable, OutcomeUnknown, NotFound) as error:
+            except READ_ERRORS as error:
                 trouble = error
             else:
                 row.nodes = [node, *(other for other in nodes if other != node)]
                 return chunk
-        raise trouble
+        raise _QueueUnreadable(str(trouble)) from trouble
 
     def _renew(self) -> None:
         now = time.monotonic()
@@ -230,11 +308,13 @@ def finish(backup: Backup, cluster_name: str, keys: Keys, store: Store) -> None:
         definitions=File(**backup.definitions),
         queues=tuple(_saved(queue, int(backup.cut.timestamp())) for queue in queues),
         left_out=tuple(LeftOut(**row) for row in backup.left_out),
+        partial=bool(backup.unavailable),
     )
     manifest.write(store, keys)
     backup.messages = manifest.messages
     backup.size, backup.stored = manifest.bytes, manifest.stored
     backup.gone = sum(queue.gone for queue in queues)
+    backup.partial = manifest.partial
     backup.completed = timezone.now()
     backup.save()
 

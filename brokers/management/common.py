@@ -19,6 +19,7 @@ from brokers.operations import KINDS, runner, worker
 from brokers.operations.base import Kind, LongKind
 
 WIDTH = 30
+PARTIAL_EXIT_STATUS = 3
 
 
 class ClusterCommand(BaseCommand):
@@ -139,12 +140,14 @@ def carry_out(operation: Operation, command: BaseCommand | None = None) -> None:
 
 
 def report(command: BaseCommand, operation: Operation, as_json: bool, **more: Any) -> None:
-    """Print how an operation ended, for programs with ``more``. Raises CommandError when it failed."""
+    """Print how an operation ended, for programs with ``more``. Raises CommandError if it failed or is partial."""
     if as_json:
         row = {"operation": operation.pk, "state": operation.state, "error": operation.error}
         command.stdout.write(json.dumps({**row, **operation.result, **more}))
     if operation.state != Operation.State.DONE:
         raise CommandError(operation.error or f"the operation is {operation.state}")
+    if operation.ending == Operation.PARTIAL:
+        raise CommandError(operation.step, returncode=PARTIAL_EXIT_STATUS)
     if not as_json:
         command.stdout.write(operation.step)
 

@@ -12,6 +12,7 @@ from django.utils import timezone
 
 from brokers import models
 from brokers.adapters.base import Cluster
+from brokers.adapters.content import SourceKey
 from brokers.backups.adoption import adopt, look_at, moment_of, unknown
 from brokers.backups.archive.extract import chosen, extract
 from brokers.backups.archive.recovery import Archived, Point
@@ -20,20 +21,22 @@ from brokers.backups.archive.tracks import Track
 from brokers.backups.cut import sources
 from brokers.backups.errors import BackupError, StoreUnavailable
 from brokers.backups.keys import Keys
-from brokers.backups.manifest import LeftOut, Manifest, read
+from brokers.backups.manifest import LeftOut, Manifest, read, unavailable_entry
 from brokers.backups.selection import BackupScope, words_of
 from brokers.backups.store import Store
 from brokers.backups.writer import BackupWriter, left_out
 from brokers.operations import counted
 from brokers.operations.base import Impossible, Job, Kind, LongKind, Params, Plan, Report, Step, refuse
 from brokers.operations.parameters import KEYS, TEXTS, optional, takes
-from brokers.operations.placement import cannot, example
-from brokers.shared.translatable import gettext, gettext_lazy, ngettext
+from brokers.operations.placement import cannot, example, some
+from brokers.shared.naming import queue_name
+from brokers.shared.translatable import gettext, gettext_lazy, joined, ngettext
 from brokers.shared.translatable import gettext as _
 from brokers.templatetags.mq import duration, size
 
 NAMED: Final = 5
 """Queues that a plan names; more are counted."""
+MAX_UNAVAILABLE_NAMES: Final = 20
 
 
 class BackUp(LongKind):
@@ -106,6 +109,9 @@ class BackUp(LongKind):
                 % {"count": f"{delayed:,}"}
             )
         warnings = list(_what_is_left_out(left, histories=histories))
+        if leaderless := [key for key, source in kept.items() if source.leader is None]:
+            text = gettext("The backup will be partial unless these queues elect a leader in time: %s.")
+            warnings.append(text % _format_queues(leaderless))
         if short := [
             one for one in queues if one.key in kept and (one.messages or 0) > kept[one.key].messages
         ]:
@@ -150,6 +156,7 @@ class BackUp(LongKind):
             "stored": backup.stored,
             "gone": backup.gone,
             "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
+            **partial_fields([LeftOut(**row).key for row in backup.unavailable]),
         }
 
     def summary(self, result: Mapping[str, Any]) -> str:
@@ -163,7 +170,30 @@ class BackUp(LongKind):
             text += " " + gettext("%s were settled and let go before they could be read.") % (
                 f"{result['gone']:,}"
             )
-        return text
+        return with_partial_notice(text, result)
+
+
+def partial_fields(unavailable: Sequence[SourceKey]) -> dict[str, Any]:
+    """Return the result fields of an operation that creates or uses a backup without the ``unavailable`` queues."""
+    return {"partial": bool(unavailable), "unavailable": [list(key) for key in unavailable]}
+
+
+def partial_warnings(unavailable: Sequence[SourceKey]) -> Iterator[str]:
+    """Yield the warning that names the ``unavailable`` queues of a backup, if there are any."""
+    if unavailable:
+        yield gettext("Partial backup: the messages of %(queues)s are missing or incomplete (%(names)s).") % {
+            "queues": counted.queues(len(unavailable)),
+            "names": _format_queues(unavailable),
+        }
+
+
+def with_partial_notice(summary: str, result: Mapping[str, Any]) -> str:
+    """Prefix ``summary`` with a warning if ``result`` has the ``partial_fields`` of a partial backup."""
+    return joined(" ", (*partial_warnings(result.get("unavailable", ())), summary))
+
+
+def _format_queues(keys: Sequence[SourceKey]) -> str:
+    return some([queue_name(key[0], key[1]) for key in keys], MAX_UNAVAILABLE_NAMES)
 
 
 def of_rabbitmq(cluster: Cluster) -> bool:
@@ -227,7 +257,9 @@ class AdoptBackups(Kind):
         refuse(next((one.trouble for one in found if one.trouble), ""))
         lines = [_line(one.manifest) for one in found if one.manifest is not None]
         lines.append(_("Nothing in the store is changed."))
-        return Plan(tuple(lines), params={"cluster": row.slug, "backups": names})
+        partial = [one.name for one in found if one.manifest is not None and one.manifest.partial]
+        warnings = (_("These backups are partial: %s.") % some(partial),) if partial else ()
+        return Plan(tuple(lines), warnings, params={"cluster": row.slug, "backups": names})
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         row = models.Cluster.objects.get(slug=params["cluster"])
@@ -308,6 +340,9 @@ class Recovery(LongKind):
                 )
             archived, point = _point(job.params)
             tracks = chosen(point, job.params.get("queues"))
+            if job.params.get("queues") is None:
+                why = gettext("The archive had no base for the queue at that time.")
+                backup.left_out = [unavailable_entry(track.key, 0, why) for track in point.missing]
             told = 0.0
             for at in extract(archived, point, tracks, backup, keys):
                 # The state of a queue is computed in memory: nobody else could go on from its middle.
@@ -327,10 +362,11 @@ class Recovery(LongKind):
             "queues": len(tracks),
             "messages": backup.messages,
             "bytes": backup.size,
+            **partial_fields([LeftOut(**row).key for row in backup.unavailable]),
         }
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        return gettext(
+        text = gettext(
             "%(messages)s of %(queues)s, as they were at %(moment)s, are the backup %(name)s now."
         ) % {
             "messages": counted.messages(result["messages"]),
@@ -338,6 +374,7 @@ class Recovery(LongKind):
             "moment": _shown(result["moment"]),
             "name": result["name"],
         }
+        return with_partial_notice(text, result)
 
 
 def _lines(point: Point, queues: Sequence[Track], name: str, asked: float) -> Iterator[str]:

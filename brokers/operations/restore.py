@@ -19,7 +19,7 @@ from brokers.backups.reader import BackupReader, chosen
 from brokers.backups.renaming import MAX_BYTES, Renaming
 from brokers.backups.store import Store
 from brokers.operations import counted
-from brokers.operations.backup import of_rabbitmq
+from brokers.operations.backup import of_rabbitmq, partial_fields, partial_warnings, with_partial_notice
 from brokers.operations.base import MANAGE, Job, LongKind, Params, Plan, Step, refuse
 from brokers.operations.parameters import KEYS, NUMBER, TEXT, TRUTH, optional, takes
 from brokers.shared.translatable import gettext, gettext_lazy, ngettext
@@ -64,7 +64,7 @@ class Restore(LongKind):
         refusals = _refusals(queues, renaming, definitions, present, bool(params.get("definitions")))
         refuse(next(chain(_not_there(queues, cluster, params), refusals), ""))
         there = {queue.key: queue for queue in cluster.snapshot().queues}
-        warnings = [*_warnings(queues, renaming, there)]
+        warnings = [*partial_warnings(manifest.unavailable), *_warnings(queues, renaming, there)]
         if manifest.cluster_name != row.name or manifest.cluster_id != uid:
             warnings.append(
                 gettext("This backup was made of another cluster (%(name)s).")
@@ -138,7 +138,10 @@ class Restore(LongKind):
                 yield Step(dict(cursor), cursor["written"] + cursor["refused"], total, cost, note)
                 cost = done = 0
                 since = time.monotonic()
-        return self.so_far(cursor)
+        restores_all = job.params.get("queues") is None
+        restored = {queue.key for queue in queues}
+        incomplete = [key for key in archive.manifest.unavailable if restores_all or key in restored]
+        return {**self.so_far(cursor), **partial_fields(incomplete)}
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """Counts of messages, and what the definitions came to."""
@@ -164,7 +167,7 @@ class Restore(LongKind):
                 "count": f"{len(result['conflicts']):,}",
                 "first": result["conflicts"][0],
             }
-        return text
+        return with_partial_notice(text, result)
 
 
 def _stretch(queue: SavedQueue, params: Mapping[str, Any]) -> tuple[int, int]:
@@ -350,12 +353,12 @@ def _what_is_repeated(queues: Sequence[SavedQueue], params: Mapping[str, Any]) -
 
 
 def _what_is_missing(manifest: Manifest) -> Iterator[str]:
-    if manifest.left_out:
+    if left_out := [row for row in manifest.left_out if not row.unavailable]:
         yield ngettext(
             "The messages of %(count)s queue are not in this backup: %(first)s.",
             "The messages of %(count)s queues are not in this backup: %(first)s and others.",
-            len(manifest.left_out),
-        ) % {"count": f"{len(manifest.left_out):,}", "first": manifest.left_out[0].name}
+            len(left_out),
+        ) % {"count": f"{len(left_out):,}", "first": left_out[0].name}
 
 
 def _define(

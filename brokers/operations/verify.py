@@ -25,7 +25,7 @@ from brokers.backups.parts import Digest
 from brokers.backups.reader import BackupReader, recut
 from brokers.backups.store import Store
 from brokers.operations import counted
-from brokers.operations.backup import of_rabbitmq
+from brokers.operations.backup import of_rabbitmq, partial_fields, partial_warnings, with_partial_notice
 from brokers.operations.base import LATER, Impossible, Job, LongKind, Plan, Step
 from brokers.operations.parameters import TEXT, takes
 from brokers.shared.translatable import gettext, gettext_lazy
@@ -88,7 +88,7 @@ class Verify(LongKind):
                 "The running cluster is not touched. It needs as much free disk as the backup has messages."
             ),
         )
-        return Plan(lines, params=dict(params))
+        return Plan(lines, tuple(partial_warnings(manifest.unavailable)), params=dict(params))
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         rows = models.Backup.objects.filter(name=job.params["backup"])
@@ -112,11 +112,12 @@ class Verify(LongKind):
             if result["definitions"]
             else gettext("Proven: %(messages)s of %(queues)s came back exactly as they were.")
         )
-        return text % {
+        text %= {
             "messages": counted.messages(result["messages"]),
             "queues": counted.queues(result["queues"]),
             "definitions": counted.definitions(result["definitions"]),
         }
+        return with_partial_notice(text, result)
 
 
 VHOST: Final = "mqconsole-verify"
@@ -164,6 +165,7 @@ def _prove(name: str, *, whole: bool) -> Generator[Step, None, dict[str, Any]]:
         "messages": manifest.messages,
         "bytes": manifest.bytes,
         "definitions": sum(len(rows) for rows in definitions.values()) if whole else 0,
+        **partial_fields(manifest.unavailable),
     }
 
 

@@ -245,6 +245,7 @@ _LOOKS: Final = {
     "running": _Look("good", "●", lazy("running")),
     "done": _Look("good", "●", lazy("done")),
     "died-again": _Look("warn", "▲", lazy("done, but died again")),
+    "partial": _Look("warn", "▲", lazy("partial")),
     "leader": _Look("good", "★", lazy("leader")),
     "follower": _Look("plain", "●", lazy("follower")),
     "learner": _Look("warn", "◐", lazy("catching up")),

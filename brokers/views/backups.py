@@ -46,7 +46,7 @@ class BackupsPage(Page):
     section = "backups"
     record = (
         *("name", "created", "scheduled", "completed", "cut", "messages", "size", "stored"),
-        *("encrypted", "verified", "problem"),
+        *("encrypted", "verified", "problem", "partial"),
     )
     changes_with = ("feed", "tick")  # seconds pass
 
@@ -61,7 +61,7 @@ class BackupsPage(Page):
             "point": schedule.recovery_point(self.cluster),
             "schedule": self.cluster.backup_schedules.first(),
             "store": Store().url,
-            "verified": self.cluster.backups_without_demo()
+            "verified": self.cluster.complete_backups()
             .filter(verified__isnull=False)
             .order_by("-verified")
             .first(),
@@ -96,6 +96,7 @@ class BackupPage(Page):
             "missing": backup is None,
             "queues": queues[:QUEUES_SHOWN],
             "more": len(queues) > QUEUES_SHOWN,
+            "unavailable": backup.unavailable[:QUEUES_SHOWN] if backup else [],
             "histories": any(queue.moments for queue in queues),
             "operations": list(used.select_related("who")[:10]),
         }

@@ -23,7 +23,7 @@ DAY: Final = 86_400
 _MEASURED: Final = {
     "cluster": (
         ("dead_letters", "dead_letter_messages", "Messages in dead-letter queues", 1),
-        ("backup_age", "backup_age_seconds", "Age of the newest backup", 1),
+        ("backup_age", "backup_age_seconds", "Age of the newest complete backup", 1),
         ("backup_overdue", "backup_overdue_seconds", "Time since a backup was due that was not made", 1),
         ("backup_unproven", "backup_unproven_seconds", "Age of the newest backup proven by restoring it", 1),
         ("archive_lag", "archive_lag_seconds", "Time that the archive is behind", 1),

@@ -8,7 +8,7 @@ from brokers.models import Cluster
 def figures(cluster: Cluster, now: float) -> dict[str, float]:
     """Those of ``backup_age``, ``backup_overdue``, ``backup_unproven`` and ``archive_lag`` that there are."""
     found = {}
-    done = cluster.backups_without_demo().filter(completed__isnull=False)
+    done = cluster.complete_backups()
     if (newest := done.order_by("-completed").first()) is not None and newest.completed is not None:
         found["backup_age"] = now - newest.completed.timestamp()
         proven = done.filter(verified__isnull=False).order_by("-verified").first()

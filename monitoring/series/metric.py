@@ -94,7 +94,7 @@ _METRICS: Final = (
     Metric(63, "queues", _("Queues"), "count", _CLUSTER),
     Metric(64, "queues_stuck", _("Queues without a leader"), "count", _CLUSTER),
     Metric(65, "dead_letters", _("Messages in dead-letter queues"), "messages", _CLUSTER),
-    Metric(66, "backup_age", _("Age of the newest backup"), "seconds", _CLUSTER, ages=True),
+    Metric(66, "backup_age", _("Age of the newest complete backup"), "seconds", _CLUSTER, ages=True),
     Metric(67, "backup_overdue", _("Backup overdue"), "seconds", _CLUSTER),
     Metric(68, "backup_unproven", _("Backup unproven"), "seconds", _CLUSTER, ages=True),
     Metric(69, "archive_lag", _("Archive behind"), "seconds", _CLUSTER, ages=True),

@@ -257,3 +257,18 @@ def test_the_commands(row: Cluster, logs: FakeLogs, capsys: pytest.CaptureFixtur
     assert made.name in capsys.readouterr().out
     with pytest.raises(CommandError, match="no such moment"):
         call_command("archive", "recover", "--at", "2020-01-01T00:00:00")
+
+
+def test_recovery_without_a_base_for_one_queue_is_partial(
+    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made = archive(row)
+    assert made.complete is not None
+    base = Track.base
+    monkeypatch.setattr(Track, "base", lambda track: None if track.name == "letters" else base(track))
+    params = {"store": "", "archive": made.name, "at": made.complete.timestamp(), "queues": None}
+    operation = order(Recovery(), row, params)
+    worker.work(operation.pk)
+    operation.refresh_from_db()
+    assert (operation.ending, operation.result["unavailable"]) == (Operation.PARTIAL, [["/", "letters"]])
+    assert Backup.objects.get().partial

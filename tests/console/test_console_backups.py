@@ -37,7 +37,7 @@ def test_a_backup_and_its_pages(backup: Backup, operator: Client) -> None:
     assert (backup.messages, backup.queues.count(), backup.gone) == (30, 3, 0)
     listed = operator.get(LIST).content.decode()
     assert backup.name in listed
-    assert "Newest backup shows" in listed
+    assert "Newest complete backup" in listed
     page = operator.get(f"{LIST}of/{backup.name}/").content.decode()
     assert "invoices" in page
     assert "billing" in page

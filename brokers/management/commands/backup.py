@@ -105,7 +105,8 @@ class Command(ClusterCommand):
             {
                 "name": backup.name,
                 "cut": backup.cut and backup.cut.isoformat(),
-                "complete": backup.completed is not None,
+                "complete": backup.completed is not None and not backup.partial,
+                "partial": backup.partial,
                 "messages": backup.messages,
                 "bytes": backup.size,
                 "stored": backup.stored,
@@ -118,7 +119,7 @@ class Command(ClusterCommand):
             self.stdout.write(json.dumps(rows))
             return
         for row in rows:
-            state = "complete" if row["complete"] else "incomplete"
+            state = "complete" if row["complete"] else "partial" if row["partial"] else "incomplete"
             proven = f"proven {row['verified']}" if row["verified"] else "never proven"
             self.stdout.write(f"{row['name']}  {state}  {row['messages']} messages  {row['cut']}  {proven}")
 
@@ -143,6 +144,7 @@ class Command(ClusterCommand):
                 "cluster": one.manifest and one.manifest.cluster_name,
                 "cut": one.moment and one.moment.isoformat(),
                 "messages": one.manifest and one.manifest.messages,
+                "partial": one.manifest and one.manifest.partial,
                 "trouble": one.trouble,
             }
             for one in look_at(unknown())
@@ -152,7 +154,7 @@ class Command(ClusterCommand):
             return
         for row in rows:
             said = row["trouble"] or f"{row['cluster']}  {row['messages']} messages  {row['cut']}"
-            self.stdout.write(f"{row['name']}  {said}")
+            self.stdout.write(f"{row['name']}  {said}{'  partial' if row['partial'] else ''}")
 
 
 def _selection(options: Mapping[str, Any]) -> Selection:

@@ -7,11 +7,10 @@ from typing import Any, cast
 
 import pytest
 
-from brokers.adapters.base import Change, Cluster, Queue, Refused, Replica
+from brokers.adapters.base import Change, Cluster, ClusterUnavailable, Queue, Refused, Replica
 from brokers.adapters.content import DELAYED, Content, DelayedExchange, Opened, SourceKey
 from brokers.backups import cut as module
-from brokers.backups.cut import cut
-from brokers.backups.errors import BackupError
+from brokers.backups.cut import Cut, cut
 from brokers.backups.selection import BackupScope
 
 REPLICAS = (Replica("n1", "leader", 0), Replica("n2", "follower", 0), Replica("n3", "down"))
@@ -62,9 +61,13 @@ class Broker:
         return found
 
 
-def make(broker: Broker) -> dict[str, set[int]]:
+def cut_of(broker: Broker) -> Cut:
     named = BackupScope([["/", "a"], ["/", "b"], ["/", "later", DELAYED]])
-    found, _ = cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), named)
+    return cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), named)
+
+
+def make(broker: Broker) -> dict[str, set[int]]:
+    found = cut_of(broker).queues
     return {item.source.key[1]: {p for first, end in item.runs for p in range(first, end)} for item in found}
 
 
@@ -88,8 +91,31 @@ def test_a_change_of_leader_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> No
     broker.elections = 3
     assert set(make(broker)) == {"a", "b"}
     broker.elections = 1000
-    with pytest.raises(BackupError, match="no leader"):
-        make(broker)
+    assert [source.key[1] for source in cut_of(broker).unavailable] == ["a", "b"]
+
+
+def test_one_refused_queue_does_not_fail_its_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    class LosesMajority(Broker):
+        def ends(self, node: str, queues: Sequence[SourceKey]) -> dict[SourceKey, tuple[int, int]]:
+            if ("/", "a") in queues:
+                raise Refused("n1 does not lead queue 'a' any more")
+            return super().ends(node, queues)
+
+    monkeypatch.setattr(module, "PAUSE", 0.0)
+    result = cut_of(LosesMajority())
+    assert [queue.source.key for queue in result.queues] == [("/", "b")]
+    assert [source.key for source in result.unavailable] == [("/", "a")]
+
+
+def test_another_replica_is_opened_if_the_follower_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    class FollowerUnreachable(Broker):
+        def open(self, node: str, queues: Sequence[SourceKey]) -> list[Opened]:
+            if node == "n2":
+                raise ClusterUnavailable("n2 does not answer")
+            return super().open(node, queues)
+
+    monkeypatch.setattr(module, "PAUSE", 0.0)
+    assert [queue.nodes[0] for queue in cut_of(FollowerUnreachable()).queues] == ["n1", "n1"]
 
 
 def test_what_waits_in_a_delayed_exchange_is_cut_with_the_queues() -> None:

@@ -45,3 +45,10 @@ def test_the_last_and_the_last_proven_always_stay() -> None:
 
 def test_none_to_delete() -> None:
     assert expired([], 1, 1, 1, 1) == []
+
+
+def test_partial_backups_never_displace_complete_ones() -> None:
+    partial = [Backup(created=NOON - timedelta(hours=hour), partial=True) for hour in range(48)]
+    complete = [made(NOON - timedelta(hours=hour)) for hour in range(48, 52)]
+    assert kept(partial + complete, 0, 0, 0, last=2) == partial[:2] + complete[:2]
+    assert complete[0] in kept(partial + complete, 1, 1, 1)
