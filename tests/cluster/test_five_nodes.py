@@ -1,0 +1,58 @@
+"""Five nodes lose two: which queues keep serving, and what a backup saves."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+
+from brokers.backups import schedule
+from brokers.models import Cluster as Row
+from brokers.models import Operation
+from brokers.operations import runner
+from brokers.operations.verify import Verify
+from tests.cluster.clients import channel_on
+from tests.cluster.harness import Cluster
+from tests.operations import to_the_end
+
+pytestmark = pytest.mark.django_db
+
+
+def test_only_queues_with_five_replicas_survive_the_loss_of_any_two_nodes(
+    settings: Any, tmp_path: Path
+) -> None:
+    with Cluster(tmp_path / "cluster", nodes=5) as cluster:
+        cluster.start()
+        settings.MQ_HOME = cluster.config.home
+        settings.MQ_BACKUPS = str(tmp_path / "backups")
+
+        def replicas(queue: str) -> set[str]:
+            return {replica["node"] for replica in cluster.queue(queue)["replicas"]}
+
+        with channel_on(cluster, "node1") as channel:
+            channel.confirm_delivery()
+            channel.queue_declare("default", durable=True)
+            channel.queue_declare("grown", durable=True)
+            channel.queue_declare("declared", durable=True, arguments={"x-quorum-initial-group-size": 5})
+            for queue in ("default", "grown", "declared"):
+                channel.basic_publish("", queue, b"before")
+                cluster.wait_until_caught_up(queue)
+        for node in sorted(set(cluster.names) - replicas("grown")):
+            call_command("operate", "replica-change", "vhost=/", "name=grown", f"add={node}")
+        assert [len(replicas(queue)) for queue in ("default", "grown", "declared")] == [3, 5, 5]
+
+        for node in sorted(replicas("default"))[:2]:
+            cluster.kill(node)
+        with channel_on(cluster, cluster.running()[0]) as channel:
+            channel.confirm_delivery()
+            for queue in ("grown", "declared"):
+                channel.basic_publish("", queue, b"after")
+        cluster.wait_for(lambda: cluster.queue("default")["leader"] is None, "the queue has no leader")
+
+        row = Row.objects.get(slug="local")
+        backup = to_the_end(schedule.start(row, begin=False))
+        assert (backup.ending, backup.result["unavailable"]) == (Operation.PARTIAL, [["/", "default"]])
+        verification = to_the_end(runner.order(Verify(), row, {"backup": backup.result["name"]}))
+        assert (verification.ending, verification.result["messages"]) == (Operation.PARTIAL, 4)
