@@ -1,0 +1,182 @@
+"""Partitions on real processes: isolated nodes, one broken link, paused nodes, and a queue without a majority."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+import pika
+import pytest
+from pika.adapters.blocking_connection import BlockingChannel
+from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedByBroker
+
+from brokers.engine.control.protocol import NO_QUORUM, OUTCOME_UNKNOWN, ControlError
+from tests.bench.rawclient import RawClient
+from tests.cluster.chaos_machines import MachineCluster, machine_cluster
+from tests.cluster.clients import channel_on, connect, count, get, wait_until_closed
+from tests.cluster.harness import Cluster
+from tests.cluster.machines import require_namespaces
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MachineCluster]:
+    require_namespaces()
+    with machine_cluster(tmp_path_factory.mktemp("site")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def machines(site: MachineCluster) -> Iterator[MachineCluster]:
+    """Three machines with one node each, and no broken link."""
+    yield site
+    heal(site)
+
+
+def heal(cluster: MachineCluster) -> None:
+    for machine in cluster.machines:
+        cluster.net.wire(machine)
+    cluster.wait_until_complete()
+    cluster.wait_for(lambda: not relayed_links(cluster), "all links are direct")
+
+
+def cut(cluster: MachineCluster, node: int, *others: int) -> None:
+    for other in others:
+        one, another = cluster.machines[node - 1], cluster.machines[other - 1]
+        cluster.net.way(one, another, loss=1.0)
+        cluster.net.way(another, one, loss=1.0)
+
+
+def open_channel(cluster: MachineCluster, node: int) -> BlockingChannel:
+    """Open a channel in confirm mode from the node's own machine."""
+    with cluster.machines[node - 1].inside():
+        channel = connect(cluster, f"node{node}").channel()
+    channel.confirm_delivery()
+    return channel
+
+
+def relayed_links(cluster: Cluster) -> dict[str, dict[str, str]]:
+    return {row["name"]: row["relayed"] for row in cluster.snapshot("node2")["nodes"] if row["relayed"]}
+
+
+def wait_until_down(cluster: Cluster, name: str, seen_from: str) -> None:
+    def is_down() -> bool:
+        return (name, "down") in [(row["name"], row["state"]) for row in cluster.snapshot(seen_from)["nodes"]]
+
+    cluster.wait_for(is_down, f"{seen_from} has lost its link to {name}")
+
+
+def test_an_isolated_node_confirms_nothing_closes_its_clients_and_harms_no_other_node(
+    machines: MachineCluster,
+) -> None:
+    majority, publisher, asker, idle = (open_channel(machines, node) for node in (1, 3, 3, 3))
+    majority.queue_declare("events", auto_delete=True)
+    majority.basic_publish("", "events", b"kept")
+    cut(machines, 3, 1, 2)
+    majority.queue_declare("billing", durable=True)
+    majority.queue_bind("billing", "amq.direct", "new")
+    with pytest.raises(AMQPError, match="majority"):
+        asker.queue_declare("events", passive=True)
+    with pytest.raises(ConnectionClosedByBroker, match="connect to another node"):
+        publisher.basic_publish("amq.direct", "new", b"must not be confirmed as unroutable")
+    assert wait_until_closed(machines, idle.connection)[0] == 320
+    with pytest.raises(AMQPError, match="connect to another node"):
+        open_channel(machines, 3)
+    heal(machines)
+    assert count(open_channel(machines, 3), "events") == 1
+
+
+def test_clients_on_both_ends_of_a_broken_link_are_served(machines: MachineCluster) -> None:
+    first, third = open_channel(machines, 1), open_channel(machines, 3)
+    first.queue_declare("on-first")
+    third.queue_declare("on-third")
+    cut(machines, 1, 3)
+    body = bytes(3 << 20)
+    third.basic_publish("", "on-first", body)
+    first.basic_publish("", "on-third", body)
+    assert get(third, "on-first")[2] == get(first, "on-third")[2] == body
+    expected = {"node1": {"node3": "node2"}, "node3": {"node1": "node2"}}
+    machines.wait_for(lambda: relayed_links(machines) == expected, "the broken link is reported")
+    assert "node1 cannot reach node3 directly" in machines.machines[1].manage("cluster", "status")
+
+
+def test_refused_requests_do_not_run_when_the_majority_returns(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster().start()
+    with channel_on(cluster, "node1") as channel:
+        channel.confirm_delivery()
+        channel.queue_declare("orders", durable=True)
+        channel.basic_publish("", "orders", b"kept")
+        cluster.pause("node2")
+        cluster.pause("node3")
+        wait_until_down(cluster, "node2", "node1")
+        with pytest.raises((ChannelClosedByBroker, ConnectionClosedByBroker), match="majority"):
+            channel.queue_purge("orders")
+        with suppress(AMQPError):
+            channel.connection.close()
+    with pytest.raises(ControlError) as refusal:
+        cluster.control.call("delete_queue", {"vhost": "/", "name": "orders"}, node="node1")
+    assert refusal.value.code == NO_QUORUM != OUTCOME_UNKNOWN
+    cluster.resume("node2")
+    cluster.resume("node3")
+    cluster.wait_until_complete()
+    cluster.wait_until_caught_up("orders")
+    with channel_on(cluster, "node2") as channel:
+        channel.queue_declare("after", durable=True)
+        assert count(channel, "orders") == 1
+
+
+def test_a_pause_shorter_than_the_isolation_timeout_deletes_no_queue(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster(env={"MQ_ISOLATION_TIMEOUT": "600"}).start()
+    with channel_on(cluster, "node1") as other, channel_on(cluster, "node3") as paused:
+        paused.queue_declare("replies", exclusive=True)
+        other.queue_declare("events", auto_delete=True)
+        paused.basic_consume("events", lambda *delivery: None)
+        cluster.pause("node3")
+        wait_until_down(cluster, "node3", "node1")
+        other.queue_declare("meanwhile", durable=True)
+        cluster.resume("node3")
+        cluster.wait_until_complete()
+        assert count(paused, "replies") == count(paused, "events") == 0
+
+
+def test_the_owner_of_an_exclusive_queue_is_closed_if_its_node_was_declared_lost(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster(env={"MQ_ISOLATION_TIMEOUT": "5"}).start()
+    with channel_on(cluster, "node1") as successor, channel_on(cluster, "node3") as owner:
+        owner.queue_declare("lock", exclusive=True)
+        cluster.pause("node3")
+        wait_until_down(cluster, "node3", "node1")
+        successor.queue_declare("lock", exclusive=True)
+        cluster.resume("node3")
+        assert wait_until_closed(cluster, owner.connection)[0] == 320
+
+
+def test_a_queue_without_a_majority_blocks_only_its_own_publishers(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster().start()
+    with channel_on(cluster, "node3") as channel:
+        channel.queue_declare("stuck", durable=True, arguments={"x-quorum-initial-group-size": 1})
+        channel.queue_declare("healthy", durable=True)
+    down = cluster.leader("stuck")
+    front = next(name for name in cluster.names if name != down)
+    cluster.kill(down)
+    flood = RawClient(cluster.node(front).amqp)
+    flood.socket.settimeout(3)
+    with pytest.raises(TimeoutError):
+        flood.socket.sendall(flood.publish_frames("stuck", bytes(100_000)) * 1000)
+
+    with channel_on(cluster, front) as healthy, channel_on(cluster, front) as waiting:
+        healthy.confirm_delivery()
+        healthy.basic_publish("", "healthy", b"confirmed")
+        notices: list[pika.frame.Method] = []
+        waiting.connection.add_on_connection_blocked_callback(lambda _, notice: notices.append(notice))
+        waiting.basic_publish("", "stuck", b"waits")
+        while not notices:
+            waiting.connection.process_data_events(0.1)
+        assert notices[0].method.reason == "queue 'stuck' in vhost '/' has no leader"
+        cluster.start_node(down)
+        cluster.wait_for_leader("stuck", "")
+        cluster.wait_for(lambda: count(waiting, "stuck") > 0, "the publisher is released")
