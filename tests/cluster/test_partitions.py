@@ -8,7 +8,7 @@ from contextlib import suppress
 import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
-from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedByBroker
+from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedByBroker, NackError
 
 from brokers.engine.control.protocol import NO_QUORUM, OUTCOME_UNKNOWN, ControlError
 from tests.bench.rawclient import RawClient
@@ -148,6 +148,9 @@ def test_the_owner_of_an_exclusive_queue_is_closed_if_its_node_was_declared_lost
         owner.queue_declare("lock", exclusive=True)
         cluster.pause("node3")
         wait_until_down(cluster, "node3", "node1")
+        successor.confirm_delivery()
+        with pytest.raises(NackError):
+            successor.basic_publish("", "lock", b"never stored")
         successor.queue_declare("lock", exclusive=True)
         cluster.resume("node3")
         assert wait_until_closed(cluster, owner.connection)[0] == 320

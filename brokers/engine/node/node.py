@@ -478,7 +478,7 @@ class Node:
                 self.broker.close_owner(info)
             self.delays.remove(info.group)
             self.dead_letters.forget(info.group)
-            self._cancel(self.queues.remove(info))
+            self._cancel(self.queues.remove(info, event.reason))
             self.replication.remove_group(info.group)
         elif isinstance(event, events.NodeChanged):
             self.machines.changed()

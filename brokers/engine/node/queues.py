@@ -267,7 +267,7 @@ class Queues:
         if replica is not None:
             replica.retire()
 
-    def remove(self, info: QueueInfo) -> list[Consumer]:
+    def remove(self, info: QueueInfo, reason: Reason) -> list[Consumer]:
         """The queue was deleted; its consumers on this node that are to be told."""
         group = info.group
         self.drop_replica(group)
@@ -281,8 +281,8 @@ class Queues:
         self._suspended.discard(group)
         self._unknown.discard(group)
         link = self.links.pop(group, None)
-        # What was on its way to a queue that goes with its consumers has gone with them.
-        lost = not info.auto_delete and info.exclusive is None
+        # A message for a queue that ended with its consumers counts as delivered, unless the queue's node was lost.
+        lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
         return link.closed(lost) if link is not None else []
 
     def _let_go(self, group: int) -> None:

@@ -13,6 +13,7 @@ import pytest
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.port import Delivery, Outcome
 from brokers.engine.core.model.entries import SETTLE
+from brokers.engine.core.model.events import Reason
 from tests.unit.node.test_queue_rows import node_with_queues
 from tests.unit.session.test_session import FakeConsumer
 
@@ -68,7 +69,7 @@ def test_a_queue_that_is_gone_leaves_nothing_to_the_garbage_collector(tmp_path: 
         del replica
         gc.disable()
         try:
-            node.queues.remove(info)
+            node.queues.remove(info, Reason.DELETED)
             await asyncio.sleep(0)
             while node.queues.unflushed:
                 await asyncio.sleep(0)
