@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import Callable
 
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.topic import TopicTrie
 
 REGIONS = [f"region{number}" for number in range(20)]
@@ -57,7 +58,7 @@ def measure(bindings: int, pattern: Callable[[random.Random], str]) -> tuple[flo
     found = 0
     begin = time.process_time()
     for key in keys:
-        found += len(trie.match(key))
+        found += len(trie.match((key,), WorkBudget()))
     spent = time.process_time() - begin
     return added / bindings * 1e6, spent / ROUTES * 1e6, found / ROUTES
 

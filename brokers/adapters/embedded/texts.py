@@ -35,6 +35,7 @@ _TEXTS = (
     gettext_noop("from queue %(name)s, which is no more"),
     gettext_noop("its exchange is no more"),
     gettext_noop("no queue takes it"),
+    gettext_noop("routing exceeds the work limit"),
 )
 
 

@@ -23,17 +23,18 @@ def route(vhost: VHost, exchange: str, routing_key: str, headers: Mapping[str, o
     try:
         check_sender_routes(headers)
         found = trace(vhost, exchange, routing_key, lambda: headers, sender_routes(headers))
+        _check(vhost, found)
+        dead_letters = tuple(_dead_letters(vhost, found, routing_key, headers))
     except AmqpError as error:
         raise Refused(error.text) from error
     except KeyError:
         why = {"name": repr(exchange), "vhost": repr(vhost.name)}
         raise NotFound(_("there is no exchange %(name)s in vhost %(vhost)s") % why) from None
-    _check(vhost, found)
     return Routed(
         _reached(found),
         tuple(_step(step) for step in found.steps),
         found.dead_ends,
-        tuple(_dead_letters(vhost, found, routing_key, headers)),
+        dead_letters,
     )
 
 

@@ -22,16 +22,18 @@ from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, Delivery, Done, Targe
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model import commands
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.death import DEATHS, annotate, published_again
 from brokers.engine.core.model.delayed import delay_of
 from brokers.engine.core.model.equivalence import check_consumer
+from brokers.engine.core.model.events import Event, TracingChanged
 from brokers.engine.core.model.handlers import decide
 from brokers.engine.core.model.handlers.decision import AskQueue, Commit, Context, Decision
 from brokers.engine.core.model.handlers.names import check_takes, publishable, queue_name, usable_queue
 from brokers.engine.core.model.hashing import headers_of
 from brokers.engine.core.model.metadata import Result
 from brokers.engine.core.model.policies import MAX_CONNECTIONS
-from brokers.engine.core.model.routing import BCC, check_sender_routes, needs_headers, sender_routes
+from brokers.engine.core.model.routing import BCC, check_sender_routes, sender_routes, static_route
 from brokers.engine.core.model.routing import route as find_queues
 from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, QueueInfo
 from brokers.engine.core.model.vhost import VHost
@@ -132,6 +134,9 @@ class NodeBroker:
         self.requests = Requests(node.awake, node.isolation.should_refuse_requests)
         self.connections: dict[Connection, str] = {}
         """Open connections and their ids."""
+        self._by_vhost: dict[str, set[Connection]] = {}
+        self._caching: set[Connection] = set()
+        """Connections that may have cached a route or a checked header since the last topology change."""
         self.flow = Flow(node.lease.is_valid)
         self.memory = InputMemory()
         self.slice = TimeSlice(monotonic)
@@ -178,8 +183,9 @@ class NodeBroker:
     ) -> None:
         self.logins.check(connection, user, password, done)
 
-    def may_impersonate(self, user: str) -> bool:
-        known = self._metadata.state.users.get(user)
+    def may_impersonate(self, connection: Connection) -> bool:
+        self._caching.add(connection)
+        known = self._metadata.state.users.get(connection.user)
         return known is not None and IMPERSONATOR in known.tags
 
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
@@ -190,6 +196,7 @@ class NodeBroker:
         except AmqpError as error:
             done(error)
         else:
+            self._by_vhost.setdefault(vhost, set()).add(connection)
             self._tap(connection, vhost)
             done(None)
 
@@ -209,7 +216,7 @@ class NodeBroker:
         limit = self._metadata.state.vhosts[vhost].limits.get(MAX_CONNECTIONS, -1)
         if limit < 0:
             return
-        mine = sum(1 for other in self.connections if other.vhost == vhost)
+        mine = len(self._by_vhost.get(vhost, ()))
         live = self._live_nodes()
         others = sum(counts[vhost] for node, counts in self.elsewhere.items() if node in live)
         if mine + others >= limit:
@@ -222,14 +229,16 @@ class NodeBroker:
         """Close the connections that are ``meant``, telling them ``why``; how many that were."""
         found = [connection for connection in self.connections if meant(connection)]
         for connection in found:
-            connection.close(why)
+            connection.close_soon(why)
         return len(found)
 
     def close_owner(self, queue: QueueInfo) -> None:
         """Close the connection that owns an exclusive queue which the cluster deleted while this node was away."""
         connection = self._owners.get(queue.exclusive or "")
         if connection is not None:
-            connection.close(f"exclusive queue '{queue.name}' was deleted while this node was unreachable")
+            connection.close_soon(
+                f"exclusive queue '{queue.name}' was deleted while this node was unreachable"
+            )
 
     def administer(self, vhost: str, method: m.Method, done: Done) -> Request:
         """Execute an AMQP method on behalf of an operator, without permission checks."""
@@ -253,6 +262,11 @@ class NodeBroker:
         identity = self.connections.pop(connection, None)
         if identity is not None:
             self.counters.left(connection)
+        self._caching.discard(connection)
+        if (in_vhost := self._by_vhost.get(connection.vhost)) is not None:
+            in_vhost.discard(connection)
+            if not in_vhost:
+                del self._by_vhost[connection.vhost]
         if identity is not None and self._owners.pop(identity, None) is not None:
             request = self._depart(connection)
             # Not withdrawn on a timeout: the queues must be deleted whenever that becomes possible.
@@ -287,15 +301,22 @@ class NodeBroker:
 
         link.ask(False, answered)
 
-    def topology_changed(self) -> None:
-        """Routes and headers that connections have found sound may be wrong now, if anything changed."""
+    def topology_changed(self, event: Event) -> None:
+        """Invalidate cached routes and checked headers.
+
+        Only connections that have filled a cache since the previous change are visited, so the cost does not
+        depend on the number of connections. Caches are cleared in place: a read may be partly processed.
+        """
+        if isinstance(event, TracingChanged):
+            for connection in self._by_vhost.get(event.vhost, ()):
+                self._tap(connection, event.vhost)
         if self._generation == self._metadata.generation:
             return
         self._generation = self._metadata.generation
-        for connection in self.connections:
+        caching, self._caching = self._caching, set()
+        for connection in caching:
             connection.routes.clear()
             connection.checked_header = b""
-            self._tap(connection, connection.vhost)
 
     def _tap(self, connection: Connection, vhost: str) -> None:
         connection.on_sent = self.firehose.delivered if self.firehose.is_on(vhost) else None
@@ -317,15 +338,19 @@ class NodeBroker:
     def resolve(self, channel: Channel, route: bytes) -> Target:
         exchange, key = split_route(route)
         connection = channel.connection
-        vhost = publishable(self._metadata, connection.vhost, connection.user, exchange, (key,))
+        budget = WorkBudget()
+        vhost = publishable(self._metadata, connection.vhost, connection.user, exchange, (key,), budget)
         if key.startswith(ADDRESS_PREFIX) and exchange == DEFAULT_EXCHANGE:
             reply = ReplyTarget(self._replies, key)
             return self.firehose.target(reply, ()) if vhost.tracing else reply
-        if needs_headers(vhost, exchange):
-            return ComputedTarget(lambda header: self._target(connection.vhost, exchange, key, header))
-        queues = find_queues(vhost, exchange, key, dict)
-        target = self._leading_to(vhost, queues)
-        connection.routes.keep(route, target, len(queues))
+        queues = static_route(vhost, exchange, key, budget)
+        target: Target
+        if queues is None:
+            target = ComputedTarget(partial(self._target, connection.vhost, exchange, key))
+        else:
+            target = self._leading_to(vhost, queues)
+        self._caching.add(connection)
+        connection.routes.keep(route, target, len(queues or ()))
         return target
 
     def resolve_special(self, channel: Channel, route: bytes, header: bytes) -> Target:
@@ -336,8 +361,9 @@ class NodeBroker:
         keys = sender_routes(headers)
         if keys:
             exchange, key = split_route(route)
-            publishable(self._metadata, connection.vhost, connection.user, exchange, (key, *keys))
-            target: Target = self._target(connection.vhost, exchange, key, header, keys)
+            budget = WorkBudget()
+            publishable(self._metadata, connection.vhost, connection.user, exchange, (key, *keys), budget)
+            target: Target = self._target(connection.vhost, exchange, key, header, keys, budget)
         else:
             target = connection.routes.get(route) or channel.resolve(route)
         direct = properties.reply_to == DIRECT_REPLY_TO
@@ -355,9 +381,17 @@ class NodeBroker:
         exchange, _ = split_route(route)
         return exchange in self._metadata.state.vhost(vhost).delays and delay_of(headers) > 0
 
-    def _target(self, vhost: str, exchange: str, key: str, header: bytes, also: Sequence[str] = ()) -> Target:
+    def _target(
+        self,
+        vhost: str,
+        exchange: str,
+        key: str,
+        header: bytes,
+        also: Sequence[str] = (),
+        budget: WorkBudget | None = None,
+    ) -> Target:
         known = self._metadata.state.vhost(vhost)
-        return self._leading_to(known, find_queues(known, exchange, key, headers_of(header), also))
+        return self._leading_to(known, find_queues(known, exchange, key, headers_of(header), also, budget))
 
     def _leading_to(self, vhost: VHost, queues: Sequence[QueueInfo]) -> Target:
         target: Target = self._nowhere

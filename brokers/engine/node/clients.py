@@ -6,7 +6,7 @@ Nothing is counted for these rows that isn't counted anyway, and rates are measu
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -21,9 +21,10 @@ from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model.consumers import ConsumerKey
-from brokers.engine.core.model.routing import route as find_queues
+from brokers.engine.core.model.routing import static_route
 from brokers.engine.node.calls import Api
 from brokers.engine.node.counters import Rates
+from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.params import Params, number, text
 
 if TYPE_CHECKING:
@@ -95,30 +96,37 @@ class ClientRows:
 
     async def connections(self, query: Query) -> list[Row]:
         """Of clients that have logged in, all or those that publish into a queue; the longest connected first."""
-        fills = self._filling(query)
+        publishes_to_queue = self._publisher_filter(query)
         return [
             _connection_row(self._node, socket, meter)
             async for socket, meter in self._measured(query)
-            if fills(socket.connection)
+            if not query.queue or await publishes_to_queue(socket.connection)
         ]
 
-    def _filling(self, query: Query) -> Callable[[Connection], bool]:
-        """Whether a connection publishes into the queue of ``query``: nodes keep the routes that each uses.
+    def _publisher_filter(self, query: Query) -> Callable[[Connection], Awaitable[bool]]:
+        """Return a test for whether a connection has a cached route to the queue of ``query``.
 
-        They keep none that depend on headers, and forget all when anything is declared.
+        Routes that depend on headers do not count, and every topology change clears the caches.
         """
-        if not query.queue:
-            return lambda connection: True
-        vhost = self._node.service.metadata.state.vhosts.get(query.vhost)
+        pacer = Pacer()
 
         @cache
-        def leads(route: bytes) -> bool:
+        def reaches_queue(route: bytes) -> bool:
+            vhost = self._node.service.metadata.state.vhosts.get(query.vhost)
             exchange, key = split_route(route)
             if vhost is None or (exchange and exchange not in vhost.exchanges):
                 return False
-            return any(queue.name == query.queue for queue in find_queues(vhost, exchange, key, dict))
+            return any(queue.name == query.queue for queue in static_route(vhost, exchange, key) or ())
 
-        return lambda connection: any(map(leads, tuple(connection.routes)))
+        async def publishes_to_queue(connection: Connection) -> bool:
+            for route in tuple(connection.routes) if connection.vhost == query.vhost else ():
+                await pacer.pace()
+                # A route that is still cached was resolved within the budget by the current topology.
+                if route in connection.routes and reaches_queue(route):
+                    return True
+            return False
+
+        return publishes_to_queue
 
     async def channels(self, query: Query) -> list[Row]:
         """Of their channels."""

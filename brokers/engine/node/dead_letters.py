@@ -2,7 +2,7 @@
 
 They go through this node's own links, as a client's publishes do, and the queue lets go of a message when
 all the queues that its dead letter reaches have committed it. A fail-over in between repeats dead letters,
-it loses none.
+it loses none. A dead letter that exceeds the routing budget stays in its queue and is retried.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from time import monotonic
 
+from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.model.death import REASONS, DeadLetter, bury, is_cycle
 from brokers.engine.core.model.hashing import headers_of
 from brokers.engine.core.model.metadata import Metadata
@@ -21,6 +22,7 @@ from brokers.engine.core.session.expiry_and_limits import DyingMessage
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.node.fences import Guard
+from brokers.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.engine.node.targets import Gather
 
 RETRY = 1_000
@@ -47,6 +49,7 @@ class DeadLettering:
         self._guard = guard
         self._senders: dict[int, DeadLetterPublisher] = {}
         self._cycles: set[tuple[int, str]] = set()
+        self._backoff = OverBudgetBackoff()
 
     def send(self, leader: QueueLeader) -> None:
         """Publish what the leader's queue has to let go, as far as there is time."""
@@ -78,7 +81,11 @@ class DeadLettering:
             exchange=settings.dead_letter_exchange or "",
             key=settings.dead_letter_key,
         )
-        queues = self._find(info.vhost, settings.dead_letter_exchange or "", dead)
+        try:
+            queues = self._find(info.vhost, settings.dead_letter_exchange or "", dead)
+        except WorkLimitExceeded as error:
+            self._retain(sender, info, letter, error)
+            return
         # What waits in a delayed exchange has the name of that, which may be a queue's too.
         reached = [
             queue for queue in queues if queue.type == DELAY_QUEUE or not is_cycle(queue.name, dead.deaths)
@@ -99,6 +106,23 @@ class DeadLettering:
             sender.links.add(link)
             link.moving = True
             link.add(sender.gather, tag, dead.route, dead.header, letter.body)
+
+    def _retain(
+        self, sender: DeadLetterPublisher, info: QueueInfo, letter: DyingMessage, error: WorkLimitExceeded
+    ) -> None:
+        """Retry a dead letter later, regardless of the queue's strategy: it may have destinations."""
+        if not sender.has_reported_work_limit:
+            sender.has_reported_work_limit = True
+            _log.warning(
+                "cannot route a dead letter of queue '%s' in vhost '%s'; stored messages stay in the queue: %s",
+                *(info.name, info.vhost, error.text),
+            )
+        if letter.position is None:
+            return  # the queue rejected this publish, and its publisher has received a nack
+        limits = sender.leader.limits
+        limits.put_off([letter.position], OVER_BUDGET_RETRY_MS)
+        limits.pause_letters(self._backoff.reserve)
+        self._mark(sender.leader)
 
     def _find(self, vhost: str, exchange: str, dead: DeadLetter) -> tuple[QueueInfo, ...]:
         known = self._metadata.state.vhosts.get(vhost)
@@ -125,6 +149,7 @@ class DeadLetterPublisher:
         """Letters that a queue refuses are sent again; otherwise they are dropped."""
         self.links: set[QueueLink] = set()
         """Where letters went. A queue that has crashed may come back: what it refuses is sent again."""
+        self.has_reported_work_limit = False
         self.gather = Gather(self)
         self._mark = mark
         self._guard = guard

@@ -3,7 +3,7 @@
 What waits lies in a replicated queue (``topology.DELAY_QUEUE``). When a message is due is its leader's stamp
 plus ``x-delay``, so every leader comes to the same time. A due message is published through this node's links
 to where the exchange's bindings lead, and settled when all queues there have committed it: a fail-over in
-between repeats it, none is lost.
+between repeats it, none is lost. A message that exceeds the routing budget stays in the exchange and is retried.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from heapq import heappop, heappush, nsmallest
 from typing import Any
 
 from brokers.engine.control.protocol import no_quorum
+from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.properties import decode_properties, some_headers
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.amqp.table import encode_field
@@ -31,6 +32,7 @@ from brokers.engine.core.model.topology import QueueInfo
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.node.browse import BrowseSelection
 from brokers.engine.node.calls import DELAYED, Api, Led, at_leader
+from brokers.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.engine.node.params import Params, flag, number
 from brokers.engine.node.queue_replicas import QueueReplica
 from brokers.engine.node.queues import Queues
@@ -98,7 +100,14 @@ class Schedule:
 class Releaser:
     """Lets the messages of one delayed exchange go, while this node leads what waits there."""
 
-    def __init__(self, replica: QueueReplica, info: QueueInfo, metadata: Metadata, queues: Queues) -> None:
+    def __init__(
+        self,
+        replica: QueueReplica,
+        info: QueueInfo,
+        metadata: Metadata,
+        queues: Queues,
+        backoff: OverBudgetBackoff,
+    ) -> None:
         self.leader = replica.leader
         self._replica = replica
         self._info = info
@@ -111,6 +120,8 @@ class Releaser:
         self._on_the_way: set[int] = set()
         self._tag = 0
         self._gather = Gather(self)
+        self._backoff = backoff
+        self._paused_until = 0
 
     def turn(self, clock: Callable[[], float], until: float) -> bool:
         """Look at new messages and release due ones until ``until``; True when there is more to do at once."""
@@ -124,12 +135,15 @@ class Releaser:
             if clock() > until:
                 return True
             self._scan()
-        while len(self._pending) < MAX_ON_THE_WAY:
+        while len(self._pending) < MAX_ON_THE_WAY and now >= self._paused_until:
             position = self._schedule.take(now)
             if position is None:
                 return False
             if self.waits(position):
-                self._release(position)
+                try:
+                    self._release(position)
+                except WorkLimitExceeded as error:
+                    self._retain(position, now, error)
             if clock() > until:
                 return True
         return False
@@ -202,6 +216,16 @@ class Releaser:
             return
         self._queues.publish(found, self._gather, self._tag, route, header, body, moving=True)
 
+    def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
+        if not self._paused_until:
+            _log.warning(
+                "cannot route a delayed message of exchange '%s' in vhost '%s'; it stays in the exchange: %s",
+                *(self._info.name, self._info.vhost, error.text),
+            )
+        self._paused_until = self._backoff.reserve(now)
+        # Later than every message that is due by the end of the pause, so that retries cannot starve them.
+        self._schedule.add(self._paused_until + OVER_BUDGET_RETRY_MS, position)
+
     def confirmed(self, first: int, last: int) -> None:
         """All queues have the messages of these tags: they leave the exchange."""
         done = sorted(self._answered(first, last))
@@ -231,6 +255,7 @@ class Delays:
         self._loop = loop
         self._groups: dict[int, Releaser | None] = {}
         self._again: asyncio.TimerHandle | None = None
+        self._backoff = OverBudgetBackoff()
 
     def add(self, group: int) -> None:
         """There is a delay queue."""
@@ -247,7 +272,7 @@ class Delays:
         if leader is None or info is None:
             found = None
         elif found is None or found.leader is not leader:
-            found = Releaser(self._queues.replicas[group], info, self._metadata, self._queues)
+            found = Releaser(self._queues.replicas[group], info, self._metadata, self._queues, self._backoff)
         self._groups[group] = found
         return found
 

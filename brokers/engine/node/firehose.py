@@ -6,22 +6,29 @@ the properties stand in its headers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.port import Delivery, Target
 from brokers.engine.core.amqp.properties import BasicProperties, body_size, decode_properties, encode_header
 from brokers.engine.core.amqp.routes import join_route, split_route
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.hashing import headers_of
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.routing import route as find_queues
-from brokers.engine.core.model.routing import sender_routes
+from brokers.engine.core.model.routing import sender_routes, static_route
 from brokers.engine.core.model.topology import DELAY_QUEUE, Exchange, QueueInfo
+from brokers.engine.core.model.vhost import VHost
 from brokers.engine.core.session.link import QueueLink
 
 TRACE_EXCHANGE = "amq.rabbitmq.trace"
+MAX_CACHED_ROUTES = 1024
+
+_log = logging.getLogger(__name__)
 
 
 def trace_exchange(vhost: str) -> Exchange:
@@ -71,6 +78,10 @@ class Firehose:
         self._node = node
         self._metadata = metadata
         self._link = link
+        self._generation = metadata.generation
+        self._routes: dict[tuple[str, str], tuple[QueueInfo, ...] | None] = {}
+        """Results of ``static_route`` by vhost and routing key, valid for ``_generation``."""
+        self._reported_vhosts: set[str] = set()
 
     def is_on(self, vhost: str) -> bool:
         """Whether messages of ``vhost`` are copied."""
@@ -87,18 +98,18 @@ class Firehose:
     ) -> None:
         """A client published a message, which goes to the queues ``routed``."""
         about = self._about(channel) | {"routed_queues": routed}
-        self._publish(channel, "publish", split_route(route)[0], (route, header, body), about)
+        self._publish(channel, "publish", split_route(route)[0], [(route, header, body, about)])
 
     def delivered(self, consumer: Consumer, batch: Sequence[Delivery]) -> None:
         """Messages were sent to a client."""
         channel = consumer.channel
         about = self._about(channel)
-        for _, redelivered, *message in batch:
-            if not is_copy(message[0]):
-                about["redelivered"] = int(redelivered)
-                self._publish(
-                    channel, "deliver", consumer.queue.name, (message[0], message[1], message[2]), about
-                )
+        messages = (
+            (route, header, body, about | {"redelivered": int(redelivered)})
+            for _, redelivered, route, header, body in batch
+            if not is_copy(route)
+        )
+        self._publish(channel, "deliver", consumer.queue.name, messages)
 
     def _about(self, channel: Channel) -> dict[str, object]:
         connection = channel.connection
@@ -115,20 +126,41 @@ class Firehose:
         channel: Channel,
         event: str,
         name: str,
-        message: tuple[bytes, bytes, bytes],
-        about: Mapping[str, object],
+        messages: Iterable[tuple[bytes, bytes, bytes, Mapping[str, object]]],
     ) -> None:
+        """Publish copies of ``messages`` (route, header, body, extra headers), which share one routing budget."""
         vhost = self._metadata.state.vhosts.get(channel.connection.vhost)
         if vhost is None or not vhost.bindings_from(TRACE_EXCHANGE):
             return
         key = routing_key(event, name)
-        route, header = copy(key, message[0], message[1], about)
-        for queue in find_queues(vhost, TRACE_EXCHANGE, key, headers_of(header)):
-            link = self._link(queue)
-            if (
-                not link.is_congested
-            ):  # Tracing must not hold up clients, or fill the memory, when its queue stalls.
-                link.add(None, 0, route, header, message[2])
+        budget = WorkBudget()
+        try:
+            static_queues = self._static_route(vhost, key, budget)
+            for original_route, original_header, body, about in messages:
+                route, header = copy(key, original_route, original_header, about)
+                queues = static_queues
+                if queues is None:
+                    queues = find_queues(vhost, TRACE_EXCHANGE, key, headers_of(header), budget=budget)
+                for link in map(self._link, queues):
+                    # Tracing must not hold up clients, or fill the memory, when its queue stalls.
+                    if not link.is_congested:
+                        link.add(None, 0, route, header, body)
+        except WorkLimitExceeded as error:
+            # Tracing must not fail the client whose message is traced.
+            if vhost.name not in self._reported_vhosts:
+                self._reported_vhosts.add(vhost.name)
+                _log.warning("the firehose of vhost '%s' drops copies: %s", vhost.name, error.text)
+
+    def _static_route(self, vhost: VHost, key: str, budget: WorkBudget) -> tuple[QueueInfo, ...] | None:
+        if self._generation != self._metadata.generation or len(self._routes) > MAX_CACHED_ROUTES:
+            self._generation = self._metadata.generation
+            self._routes.clear()
+        cache_key = vhost.name, key
+        if cache_key not in self._routes:
+            # The empty route remains if the budget is exceeded, so that the attempt is not repeated.
+            self._routes[cache_key] = ()
+            self._routes[cache_key] = static_route(vhost, TRACE_EXCHANGE, key, budget)
+        return self._routes[cache_key]
 
 
 class CopyingTarget:

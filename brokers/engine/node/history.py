@@ -20,6 +20,7 @@ from brokers.engine.control.protocol import ControlError, bad_params, not_found
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.entries import EntryMessages, split
 from brokers.engine.core.model.intervals import runs
 from brokers.engine.core.model.message_search import MessageSearch, as_text
@@ -122,6 +123,11 @@ class HistoryFilter:
         """Whether nothing is left out."""
         return not self.routing_key and not self.headers and not self.search
 
+    @property
+    def is_expensive(self) -> bool:
+        """Whether matching can take more than linear time in the size of a message's routing key and headers."""
+        return bool(self.search) or "#." in self.routing_key
+
     @cached_property
     def _pattern(self) -> TopicTrie[int]:
         trie: TopicTrie[int] = TopicTrie()
@@ -130,7 +136,7 @@ class HistoryFilter:
 
     def matches(self, route: bytes, header: bytes, body: bytes) -> bool:
         """Whether a message is meant."""
-        if self.routing_key and not self._pattern.match(split_route(route)[1]):
+        if self.routing_key and not self._pattern.match(split_route(route)[1:], WorkBudget()):
             return False
         if not self.search.matches(route, header, body):
             return False
@@ -210,7 +216,7 @@ class HistoryScan:
             return found
 
         # To look through the fields of many or large bodies takes longer than the loop may wait.
-        found = await asyncio.to_thread(beside) if self._filter.search else meant()
+        found = await asyncio.to_thread(beside) if self._filter.is_expensive else meant()
         self.position = end
         return found
 

@@ -85,14 +85,19 @@ class AmqpSocket(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if not self.id:
             return  # one too many
-        self.connection.lost()
-        self._node.socket_closed(self)
+        self._transport = None
         if self._parting is not None:
             self._parting.cancel()
+        # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
+        self.connection.suspend_deliveries()
+        self._node.broker.slice.run(self._release)
+
+    def _release(self) -> None:
+        self.connection.answer(self.connection.lost)
+        self._node.socket_closed(self)
         # No circles: a node that meets many short connections must not wait for the garbage collector.
         self.connection.wake = _nobody
         self.connection.report = _report
-        self._transport = None
         _log.info("connection %s of %s ended: %s", self.id, self.connection.peer, self.connection.reason)
 
     def data_received(self, data: bytes) -> None:

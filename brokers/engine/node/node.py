@@ -12,6 +12,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from brokers.engine.config import ClusterConfig, NodeConfig, named_zone
 from brokers.engine.core.amqp.connection import Connection
@@ -466,20 +467,17 @@ class Node:
     # -- what the metadata says -----------------------------------------------------------------------
 
     def _on_event(self, event: events.Event) -> None:
-        self.broker.topology_changed()
+        self.broker.topology_changed(event)
         if not isinstance(event, events.QueueDeleted | events.QueueChanged | events.NodeChanged):
             self.lease.note_addition()
         if isinstance(event, events.QueueCreated):
             with self.queues.fences.guard(event.info.group):
                 self._queue_created(event.info)
         elif isinstance(event, events.QueueDeleted):
-            info = event.info
             if event.reason is events.Reason.NODE_GONE:
-                self.broker.close_owner(info)
-            self.delays.remove(info.group)
-            self.dead_letters.forget(info.group)
-            self._cancel(self.queues.remove(info, event.reason))
-            self.replication.remove_group(info.group)
+                self.broker.close_owner(event.info)
+            # One command can delete thousands of queues. No route leads to them any more, so the rest can wait.
+            self.broker.slice.run(partial(self._queue_deleted, event.info, event.reason))
         elif isinstance(event, events.NodeChanged):
             self.machines.changed()
             self._check_replaced(event.node)
@@ -492,8 +490,7 @@ class Node:
         elif isinstance(event, events.PoliciesChanged):
             vhost = self.service.metadata.state.vhosts.get(event.vhost)
             for info in vhost.queues.values() if vhost is not None else ():
-                with self.queues.fences.guard(info.group):
-                    self._configure(info)
+                self.broker.slice.run(partial(self._reconfigure, info.group))
         elif isinstance(event, events.UserDeleted):
             self.broker.disconnect(lambda c: c.user == event.name, f"user '{event.name}' was deleted")
         elif isinstance(event, events.UserChanged) and event.password:
@@ -514,6 +511,13 @@ class Node:
             command = commands.declare_exchange(trace_exchange(vhost))
             self.service.submit(command, lambda result: None, self.now())
 
+    def _reconfigure(self, group: int) -> None:
+        """Apply the current policies to a queue, unless it has been deleted since they changed."""
+        info = self.service.metadata.state.by_group.get(group)
+        if info is not None:
+            with self.queues.fences.guard(group):
+                self._configure(info)
+
     def _configure(self, info: QueueInfo) -> None:
         """Put what the queue's arguments and the policies of its vhost ask for into force."""
         vhost = self.service.metadata.state.vhosts.get(info.vhost)
@@ -533,6 +537,12 @@ class Node:
             self.found_replica(info, self.memberships.at_first(info))
             if info.replicas[0] == self.me.id:
                 self.replication.multi.campaign(info.group, self.now())
+
+    def _queue_deleted(self, info: QueueInfo, reason: events.Reason) -> None:
+        self.delays.remove(info.group)
+        self.dead_letters.forget(info.group)
+        self._cancel(self.queues.remove(info, reason))
+        self.replication.remove_group(info.group)
 
     def drop_replica(self, group: int) -> None:
         """Forget what this node has of a queue that others keep."""

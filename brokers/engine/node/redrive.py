@@ -24,6 +24,7 @@ from brokers.engine.control.protocol import (
     outcome_unknown,
     too_busy,
 )
+from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.properties import decode_properties, encode_header
 from brokers.engine.core.amqp.routes import join_route, split_route
 from brokers.engine.core.amqp.table import encode_field
@@ -38,11 +39,12 @@ from brokers.engine.core.model.routing import route as find_queues
 from brokers.engine.core.model.routing import targets
 from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, DELAY_QUEUE, QueueInfo
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.node.browse import LOOK_FOR, MAX_SCAN, TURN, BrowseSelection, scan
+from brokers.engine.node.browse import LOOK_FOR, MAX_SCAN, BrowseSelection, scan
 from brokers.engine.node.calls import Api, Led, at_leader, check_there
 from brokers.engine.node.causes import cause_of, origin_of
 from brokers.engine.node.history import Kept, position_at
 from brokers.engine.node.messages_api import describe, payload_from, properties_from
+from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.params import Params, flag, number, optional_text, table, text
 from brokers.engine.node.targets import Gather
 
@@ -216,23 +218,22 @@ class RedriveApi(Api):
             "done": len(done),
             "kept": {why: number for why, number in kept.items() if number},
             "originals": originals,
-            "reached": self._dead_letter_queues(batch, info),
+            "reached": await self._dead_letter_queues(batch, info),
             "unsure": batch.order.unsure,
         }
 
-    def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:
+    async def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:
         """Other queues than this one that the batch's messages may come to when they die where they went."""
         found: set[str] = set()
-        for group in batch.reached:
-            settings = self._node.queues.settings(group)
-            if settings is not None:
-                found.update(
-                    targets(
-                        self._state.vhosts[info.vhost],
-                        settings.dead_letter_exchange,
-                        settings.dead_letter_key,
-                    )
-                )
+        routes = {
+            (settings.dead_letter_exchange, settings.dead_letter_key)
+            for group in batch.reached
+            if (settings := self._node.queues.settings(group)) is not None
+        }
+        vhost, pacer = self._state.vhosts[info.vhost], Pacer()
+        for exchange, key in routes:
+            await pacer.pace()
+            found.update(targets(vhost, exchange, key))
         return sorted(found - {info.name})
 
     async def _publish(
@@ -248,12 +249,10 @@ class RedriveApi(Api):
         answers = _Answers()
         gather = Gather(answers)
         tags: dict[int, int] = {}
-        for index, message in enumerate(messages):
-            if index % TURN == TURN - 1:
-                # Others have the loop, and what was prepared so far is on its way meanwhile.
-                self._node.wake()
-                await asyncio.sleep(0)
-                check_leader(replica, batch.leader)
+        pacer = Pacer()
+        for message in messages:
+            await pacer.pace()
+            check_leader(replica, batch.leader)
             while not self._node.queues.can_route():
                 await asyncio.sleep(POLL)
                 check_leader(replica, batch.leader)
@@ -263,6 +262,9 @@ class RedriveApi(Api):
                 queues, route, header, body = self._prepare(batch.order, info, message)
             except _Kept as reason:
                 kept[str(reason)] += 1
+                continue
+            except WorkLimitExceeded:
+                kept["routing exceeds the work limit"] += 1
                 continue
             tag = len(tags) + 1
             tags[tag] = message.position

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from brokers.engine.control.message_rows import Message, Replay
 from brokers.engine.control.protocol import ControlError, bad_params, not_found, too_busy, unavailable
 from brokers.engine.control.rows import Row, row_of
+from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.routes import join_route, split_route
 from brokers.engine.core.amqp.table import Timestamp, encode_field
 from brokers.engine.core.model.death import annotate, published_again
@@ -29,6 +30,7 @@ from brokers.engine.core.model.vhost import VHost
 from brokers.engine.node.calls import Api, Led, at_leader, check_there
 from brokers.engine.node.history import SHOWN_IN_LIST, HistoryFilter, HistoryScan, Kept, oldest, position_at
 from brokers.engine.node.messages_api import describe
+from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.params import Params, number, optional_text, search, table, text
 from brokers.engine.node.queue_replicas import QueueReplica
 from brokers.engine.node.targets import Gather
@@ -219,6 +221,8 @@ class ReplayJob:
                 await self._changed()
         except LookupError as error:
             self._fail(str(error.args[0]))
+        except WorkLimitExceeded as error:
+            self._fail(f"cannot replay the message at position {self._reading}: {error.text}")
         except Exception:
             # Whatever it is must reach the operator who watches, and this node's log.
             _log.exception("replay %s of queue %r failed", self.id, self._source.name)
@@ -251,9 +255,11 @@ class ReplayJob:
     async def _publish_all(self) -> None:
         began = self._node.now()
         sent = 0
+        pacer = Pacer()
         async for found in self._walk.entries():
             for message in found:
                 self._reading = message.position
+                await pacer.pace()
                 await self._wait_for_turn(began, sent)
                 if self._halted:
                     return

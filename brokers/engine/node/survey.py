@@ -16,6 +16,7 @@ from brokers.engine.node.browse import BrowseSelection, scan
 from brokers.engine.node.calls import Api, Led, at_leader
 from brokers.engine.node.causes import Cause, cause_of, grouped
 from brokers.engine.node.history import Kept
+from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.params import Params
 
 if TYPE_CHECKING:
@@ -45,16 +46,20 @@ class SurveyApi(Api):
         """Queues that others' dead letters go to, and those whose oldest message is a dead letter."""
         node = self._node
         rows: dict[tuple[str, str], Row] = {}
-        for vhost_name, vhost in self._state.vhosts.items():
+        pacer = Pacer()
+        for vhost in list(self._state.vhosts.values()):
+            sources: dict[tuple[str, str | None], list[str]] = {}
             for info in vhost.queues.values():
                 settings = node.queues.settings(info.group)
-                if settings is None:
-                    continue
-                for target in targets(vhost, settings.dead_letter_exchange, settings.dead_letter_key):
-                    row = rows.setdefault((vhost_name, target), _row(vhost_name, target))
-                    row["source_count"] += 1
-                    if len(row["sources"]) < SOURCES:
-                        row["sources"] += (info.name,)
+                if settings is not None and settings.dead_letter_exchange is not None:
+                    route = settings.dead_letter_exchange, settings.dead_letter_key
+                    sources.setdefault(route, []).append(info.name)
+            for route, names in sources.items():
+                await pacer.pace()
+                for target in targets(vhost, *route):
+                    row = rows.setdefault((vhost.name, target), _row(vhost.name, target))
+                    row["source_count"] += len(names)
+                    row["sources"] += tuple(names[: SOURCES - len(row["sources"])])
         answers, silent = await node.calls.ask_all("dead_letter_heads", {})
         for vhost_name, name in chain(*answers.values()):
             rows.setdefault((vhost_name, name), _row(vhost_name, name))["holds_dead"] = True

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from brokers.engine.core.amqp.channel import Channel
+from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.port import Target
+from brokers.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.engine.core.session.link import Publisher, QueueLink
 
 Admit = Callable[[Channel, QueueLink], bool]
@@ -143,7 +145,11 @@ class ComputedTarget:
     def publish(
         self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
-        self._find(header).publish(channel, tag, route, header, body, mandatory)
+        try:
+            target = self._find(header)
+        except AmqpError as exc:
+            raise exc.during(*PUBLISH_IDS) from None
+        target.publish(channel, tag, route, header, body, mandatory)
 
 
 class RewritingTarget:

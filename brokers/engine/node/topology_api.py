@@ -5,7 +5,6 @@ All nodes know all of it: whoever is asked answers.
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
@@ -16,6 +15,7 @@ from brokers.engine.control.listing import MOST, Query, select
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.model.arguments import fields_to_json, to_json
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.hashing import MessageHeaders
 from brokers.engine.core.model.policies import Policy, effective
 from brokers.engine.core.model.routing import alternate_of, check_sender_routes, sender_routes
@@ -27,13 +27,11 @@ from brokers.engine.core.model.topology import (
     Exchange,
     ResourceKind,
 )
-from brokers.engine.core.model.tracing import RoutingStep, Trace, trace, trace_dead_letter
+from brokers.engine.core.model.tracing import MAX_TRACE_STEPS, RoutingStep, Trace, trace, trace_dead_letter
 from brokers.engine.core.model.vhost import VHost
 from brokers.engine.node.calls import Api, check_there, queue_of
+from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.params import Params, arguments, caller_errors, optional_text, table, text
-
-TURN = 500
-"""Exchanges that are matched with policies before others have the loop."""
 
 
 class TopologyApi(Api):
@@ -125,12 +123,12 @@ class TopologyApi(Api):
     async def _exchanges_by_policy(self, vhost: VHost) -> Counter[str]:
         found: Counter[str] = Counter()
         policies = list(vhost.policies.values())
-        for number, name in enumerate(list(vhost.exchanges) if policies else (), 1):
+        pacer = Pacer()
+        for name in list(vhost.exchanges) if policies else ():
             policy = effective(policies, name, "exchanges")
             if policy is not None:
                 found[policy.name] += 1
-            if not number % TURN:
-                await asyncio.sleep(0)
+            await pacer.pace()
         return found
 
     async def do_queue_settings(self, params: Params) -> object:
@@ -163,11 +161,16 @@ class TopologyApi(Api):
         check_there(vhost, exchange=exchange or None)
         found = trace(vhost, exchange, key, lambda: headers, sender_routes(given))
         letters: list[Any] = []
-        for name in found.reached:
-            settings = self._node.queues.settings(vhost.queues[name].group)
-            letter = (
-                None if settings is None else trace_dead_letter(vhost, name, settings, key, lambda: headers)
-            )
+        # Each trace blocks the loop and needs its own budget; the total bounds the size of the response.
+        total, pacer = WorkBudget(4 * MAX_TRACE_STEPS), Pacer()
+        for name, group in [(name, vhost.queues[name].group) for name in found.reached]:
+            await pacer.pace()
+            settings = self._node.queues.settings(group)
+            if settings is None:
+                continue
+            budget = WorkBudget(MAX_TRACE_STEPS)
+            letter = trace_dead_letter(vhost, name, settings, key, lambda: headers, budget)
+            total.spend(budget.spent)
             if letter is not None:
                 letters.append(
                     row_of(

@@ -197,7 +197,7 @@ class ClusterRows:
         self._soon = None
         self.version += 1
         with self.share.work():
-            if self._put_all(self._queues, self._rows_of(self._some_news(), set(self._node.live_nodes()))):
+            if self._update_queues(self._some_news(), set(self._node.live_nodes())):
                 self._tell_watchers()
 
     def _some_news(self, wanted: Collection[int] = ()) -> set[int]:
@@ -245,14 +245,25 @@ class ClusterRows:
         else:
             turn = self._looks % EVERY
             news.update(group for group in by_group if group % EVERY == turn)
-        news = self._some_news(wanted)
-        gone = [group for group in news if group in self._queues and group not in by_group]
-        for group in gone:
-            _, row = self._queues.pop(group)
+            # A leader can report a queue that this node never learns of, if a snapshot skips its whole lifetime.
+            news.update(group for group in self._reported if group % EVERY == turn)
+        return self._update_queues(self._some_news(wanted), live)
+
+    def _update_queues(self, groups: Collection[int], live: set[int]) -> bool:
+        """Update the rows of ``groups`` and remove those of deleted queues. Return whether the listing changed."""
+        state = self._node.service.metadata.state
+        has_removed = False
+        for group in groups:
+            # A higher group belongs to a queue whose declaration this node has not applied yet.
+            if group in state.by_group or group >= state.next_group:
+                continue
             self._reported.pop(group, None)
-            self._removed.append((self.version, [row["vhost"], row["name"]]))
+            if group in self._queues:
+                _, row = self._queues.pop(group)
+                self._removed.append((self.version, [row["vhost"], row["name"]]))
+                has_removed = True
         del self._removed[:-10_000]
-        return self._put_all(self._queues, self._rows_of(news, live)) or bool(gone)
+        return self._put_all(self._queues, self._rows_of(groups, live)) or has_removed
 
     def _rows_of(self, groups: Iterable[int], live: set[int]) -> dict[int, Row]:
         by_group = self._node.service.metadata.state.by_group

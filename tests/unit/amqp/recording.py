@@ -91,8 +91,8 @@ class RecordingBroker:
         refused = None if (user, password) == ("guest", "guest") else login_refused(connection.mechanism)
         self._later(lambda: done(refused))
 
-    def may_impersonate(self, user: str) -> bool:
-        return user in self.impersonators
+    def may_impersonate(self, connection: Connection) -> bool:
+        return connection.user in self.impersonators
 
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
         self.calls.append(("open", vhost))

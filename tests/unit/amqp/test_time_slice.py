@@ -7,9 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.amqp.channel import Channel
+from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.limits import SECONDS, TimeSlice
-from tests.unit.amqp.recording import Client, opened, publish
+from brokers.engine.core.amqp.limits import OVERRUN_S, SECONDS, TimeSlice
+from tests.unit.amqp.recording import Client, RecordingBroker, opened, publish
 
 BODIES = [b"1", b"2", b"3"]
 
@@ -108,3 +110,36 @@ def test_there_is_time_for_all_who_need_little() -> None:
         time.later(lambda number=number: seen.append(number))  # type: ignore[misc]
     assert not time.renew()
     assert seen == list(range(100))
+
+
+def test_expensive_publishes_of_many_connections_are_spread_over_turns() -> None:
+    broker = RecordingBroker()
+    bystander, *publishers = (opened(broker=broker) for _ in range(6))
+    broker.cost = 2 * OVERRUN_S
+    for client in publishers:
+        client.receive(publish(1))
+    assert bystander.exchange(m.BasicQos(prefetch_count=1)) == []
+    assert len(published(bystander)) == 1
+    for done in range(2, 6):
+        broker.slice.renew()
+        assert len(published(bystander)) <= done
+        if done == 4:
+            assert bystander.methods() == [(1, m.BasicQosOk())], "it does not wait for all publishers"
+            assert len(published(bystander)) < len(publishers)
+    while broker.slice.renew():
+        pass
+    assert len(published(bystander)) == len(publishers)
+
+
+def test_rejected_publishes_use_up_the_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = opened(1, 2, 3)
+
+    def resolve(channel: Channel, route: bytes) -> None:
+        client.broker.time += SECONDS
+        raise WorkLimitExceeded(1)
+
+    monkeypatch.setattr(client.broker, "resolve", resolve)
+    client.receive(publish(1) + publish(2) + publish(3))
+    for number in (1, 2, 3):
+        assert [(channel, type(method)) for channel, method in client.methods()] == [(number, m.ChannelClose)]
+        client.broker.slice.renew()

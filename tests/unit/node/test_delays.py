@@ -14,6 +14,7 @@ from brokers.engine.core.model.entries import Settled
 from brokers.engine.core.model.intervals import IntervalSet
 from brokers.engine.node.delays import SLICE, Delays, Releaser, Schedule
 from brokers.engine.node.fences import Fences
+from brokers.engine.node.pacing import OverBudgetBackoff
 from brokers.engine.node.targets import Gather
 
 
@@ -127,7 +128,11 @@ def test_what_is_on_its_way_is_not_said_to_be_discarded() -> None:
     )
     replica: Any = SimpleNamespace(leader=leader, state=SimpleNamespace(settled=IntervalSet()))
     releaser = Releaser(
-        replica, cast(Any, None), cast(Any, None), cast(Any, SimpleNamespace(mark=lambda _: None))
+        replica,
+        cast(Any, None),
+        cast(Any, None),
+        cast(Any, SimpleNamespace(mark=lambda _: None)),
+        OverBudgetBackoff(),
     )
     releaser._on_the_way.add(2)
     assert releaser.discard([1, 2, 3]) == [1, 3]

@@ -123,7 +123,7 @@ def accept_header(connection: Connection, header: bytes) -> bool:
     flags = HEADER.unpack_from(header)[3]
     if flags & USER_ID:
         claimed, user = decode_properties(header).user_id, connection.user
-        if claimed != user and not connection.broker.may_impersonate(user):
+        if claimed != user and not connection.broker.may_impersonate(connection):
             raise precondition_failed(
                 f"user_id property set to '{claimed}' but authenticated user was '{user}'"
             )

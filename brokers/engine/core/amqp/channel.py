@@ -16,7 +16,7 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.assembly import PUBLISH, Assembly
 from brokers.engine.core.amqp.confirms import Confirms
 from brokers.engine.core.amqp.constants import FRAME_METHOD
-from brokers.engine.core.amqp.errors import AmqpError, exclusive_use, unexpected_frame
+from brokers.engine.core.amqp.errors import AmqpError, WorkLimitExceeded, exclusive_use, unexpected_frame
 from brokers.engine.core.amqp.frames import content_frames, method_frame
 from brokers.engine.core.amqp.handlers import handle
 from brokers.engine.core.amqp.limits import ITEM
@@ -213,7 +213,7 @@ class Channel:
         try:
             while self._backlog and self._busy is None and self.state is ChannelState.OPEN:
                 if time.over:
-                    time.later(partial(self.connection.answer, self.resume))
+                    time.later(partial(self.connection.answer, self.resume), self.connection.user)
                     break
                 kind, payload = self._backlog.popleft()
                 self._waiting(-len(payload) - ITEM)
@@ -332,7 +332,7 @@ class Channel:
         time = self.connection.broker.slice
         while tx.publishes:
             if time.over:
-                time.later(partial(self.connection.answer, self._send_held, tx))
+                time.later(partial(self.connection.answer, self._send_held, tx), self.connection.user)
                 return
             publish = tx.take()
             self._count(-publish.size)
@@ -345,13 +345,16 @@ class Channel:
         self.unsequenced += 1
         try:
             target = self._target(publish.route, publish.header, publish.special)
+            target.publish(self, tx.published, publish.route, publish.header, publish.body, publish.mandatory)
+        except WorkLimitExceeded as exc:
+            self.fail(
+                exc.during(*PUBLISH_IDS)
+            )  # the message has destinations, so the commit must not succeed
         except AmqpError:
             # The exchange was there when this was published and is gone: the message has no way to go.
             if publish.mandatory:
                 self.returned(publish.route, publish.header, publish.body)
             tx.answered(1)
-        else:
-            target.publish(self, tx.published, publish.route, publish.header, publish.body, publish.mandatory)
 
     def returned(self, route: bytes, header: bytes, body: bytes) -> None:
         """A mandatory message found no queue: it goes back to its publisher."""

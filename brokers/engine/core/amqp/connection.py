@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING
 from brokers.engine.core.amqp import constants as c
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.amqp.assembly import PUBLISH
 from brokers.engine.core.amqp.channel import Channel, ChannelState
 from brokers.engine.core.amqp.constants import ConnectionSettings, ConnectionState
 from brokers.engine.core.amqp.control import EXTERNAL, MECHANISMS, control_frame
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.frames import HEARTBEAT, frame_not_expected, method_frame, unknown_frame
+from brokers.engine.core.amqp.limits import SECONDS
 from brokers.engine.core.amqp.routes import Routes
 from brokers.engine.core.amqp.scanner import scan
 
@@ -43,6 +45,9 @@ class ReadBuffer:
 
     def __bool__(self) -> bool:
         return bool(self._pieces)
+
+    def __contains__(self, marker: bytes) -> bool:
+        return any(marker in piece for piece in self._pieces)
 
     def add(self, data: bytes) -> None:
         self._pieces.append(data)
@@ -155,6 +160,11 @@ class Connection:
         self._quiet = False
         self._receiving = False
         self._released = False
+        self._pending_close: str | None = None
+        """The reason given to ``close_soon``."""
+        self._input_began = 0.0
+        self._is_expensive = False
+        """The last input that was interrupted had used up a whole time slice."""
         self._taken = 0
         """Octets that the client was known to have when ``_taken_at`` was set."""
         self.now = self._heard = self._sent = self._taken_at = now
@@ -245,6 +255,20 @@ class Connection:
         """Close from the server's side, e.g. at a shutdown."""
         self.fail(errors.connection_forced(why))
 
+    def close_soon(self, why: str) -> None:
+        """Stop serving the client now, and close when the time slice allows: thousands may be closed at once."""
+        if self._pending_close is not None:
+            return
+        self._pending_close = why
+        self.suspend_deliveries()
+        self.broker.slice.run(partial(self.answer, self.close, why))
+
+    def suspend_deliveries(self) -> None:
+        """Hold back deliveries until the connection is released, which returns them to their queues as unsent."""
+        for channel in self.channels.values():
+            for consumer in channel.consumers.values():
+                consumer.live, consumer.gated = False, True
+
     def broke(self, defect: Exception) -> None:
         """This program failed in serving this client: it has to go, and others must not suffer for it."""
         self.report(defect)
@@ -324,6 +348,13 @@ class Connection:
     # Input.
 
     def _process(self) -> None:
+        if self.broker.slice.is_overrun:
+            # A single frame can be expensive, and any number of sockets can be readable in one turn.
+            self._wait_for_slice()
+            return
+        if self._pending_close is not None:
+            self.close(self._pending_close)
+        self._input_began = self.broker.slice.clock()
         buf = self._inbox.take()
         if self.state is ConnectionState.HEADER:
             buf = self._protocol_header(buf)
@@ -423,8 +454,14 @@ class Connection:
 
     def rest(self) -> None:
         """Go on in another turn: the time for clients is over in this one."""
+        self._is_expensive = self.broker.slice.clock() >= self._input_began + SECONDS
+        self._wait_for_slice()
+
+    def _wait_for_slice(self) -> None:
         self.stalled = True
-        self.broker.slice.later(self._rested)
+        # Expensive publishers must not delay other users, nor the same user's connections that do little.
+        lane = (self.user, self.vhost, self._is_expensive, PUBLISH in self._inbox)
+        self.broker.slice.later(self._rested, lane)
 
     def _rested(self) -> None:
         self.stalled = False

@@ -61,6 +61,18 @@ def short_text(text: str) -> str:
     return raw[: _TEXT_LIMIT - 3].decode("utf-8", "ignore") + "..."
 
 
+class WorkLimitExceeded(AmqpError):
+    """Routing a message, or matching a pattern, needs more than ``limit`` steps."""
+
+    def __init__(self, limit: int) -> None:
+        code = Reply.PRECONDITION_FAILED
+        super().__init__(
+            code.value,
+            f"{code.name} - routing the message exceeds the work limit of {limit} steps; "
+            "use fewer CC and BCC keys, shorter routing keys, or fewer wildcard and header bindings",
+        )
+
+
 def error(code: Reply, explanation: str, scope: Scope | None = None) -> AmqpError:
     """An error of any code: ``error(Reply.NOT_FOUND, "no such")`` has the text ``NOT_FOUND - no such``."""
     return AmqpError(code.value, f"{code.name} - {explanation}", scope)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
 
 SECONDS = 0.01
+OVERRUN_S = 0.04
+"""Time past the end of a slice after which no further work for clients starts in this turn."""
 
 
 class TimeSlice:
@@ -26,7 +28,8 @@ class TimeSlice:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self._end: float | None = None
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._lanes: OrderedDict[Hashable, deque[Callable[[], None]]] = OrderedDict()
+        self._waiting_count = 0
 
     @property
     def end(self) -> float:
@@ -39,19 +42,39 @@ class TimeSlice:
     def over(self) -> bool:
         return self.clock() >= self.end
 
-    def later(self, go_on: Callable[[], None]) -> None:
-        """Have ``go_on()`` called when there is time again."""
-        self._waiting.append(go_on)
+    @property
+    def is_overrun(self) -> bool:
+        return self.clock() >= self.end + OVERRUN_S
+
+    def later(self, go_on: Callable[[], None], lane: Hashable = None) -> None:
+        """Have ``go_on()`` called when there is time again.
+
+        Lanes are served round-robin, each in order, so a long backlog in one lane does not delay the others.
+        """
+        self._lanes.setdefault(lane, deque()).append(go_on)
+        self._waiting_count += 1
+
+    def run(self, action: Callable[[], None]) -> None:
+        """Call ``action`` now, or in a later turn if this one is overrun. For work that can arrive in bulk."""
+        if self.is_overrun:
+            self.later(action)
+        else:
+            action()
 
     def renew(self) -> bool:
         """In another turn those who wait go on, one after the other; whether there was no time for some."""
         self._end = None
-        for _ in range(len(self._waiting)):
-            self._waiting.popleft()()
+        for _ in range(self._waiting_count):
+            lane, waiting = self._lanes.popitem(last=False)
+            go_on = waiting.popleft()
+            if waiting:
+                self._lanes[lane] = waiting
+            self._waiting_count -= 1
+            go_on()
             if self.over:
                 break
         self._end = None
-        return bool(self._waiting)
+        return bool(self._lanes)
 
 
 class Flow:

@@ -76,6 +76,8 @@ class Target(Protocol):
         With ``tag`` the broker later calls ``channel.confirmed(first, last)`` or
         ``channel.refused(first, last)`` once for it; unroutable ``mandatory`` ones first go back by
         ``channel.returned(route, header, body)``.
+
+        Raises ``AmqpError`` 406 when routing by the message's headers exceeds the work limit.
         """
 
 
@@ -93,8 +95,11 @@ class Broker(Protocol):
     ) -> None:
         """Check a password; the error (403 ACCESS_REFUSED, RabbitMQ's text) or None."""
 
-    def may_impersonate(self, user: str) -> bool:
-        """Whether ``user`` may name another user as the sender of what it publishes."""
+    def may_impersonate(self, connection: Connection) -> bool:
+        """Return whether the connection's user may name another user as the sender of a message.
+
+        The broker resets ``connection.checked_header`` when the answer may have changed.
+        """
 
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
         """The user of ``connection`` opens ``vhost``: 530 NOT_ALLOWED when missing or refused."""

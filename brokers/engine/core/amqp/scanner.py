@@ -126,20 +126,21 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
                                             target = channel.resolve_special(route, header)
                                         if target is None:
                                             target = channel.resolve(route)
+                                        published += 1
+                                        confirms = channel.confirms
+                                        if confirms is None:
+                                            tag = 0
+                                            channel.unsequenced += 1
+                                        else:
+                                            tag = confirms.published = confirms.published + 1
+                                        target.publish(
+                                            channel, tag, route, header, buf[body_pos:last], mandatory
+                                        )
                                     except AmqpError as exc:
                                         if settling is not None:
                                             settling.channel.settle_one(settling, positions, Outcome.ACK)
                                             settling = None
                                         connection.failed(exc.during(*PUBLISH_IDS), channel)
-                                        continue
-                                    published += 1
-                                    confirms = channel.confirms
-                                    if confirms is None:
-                                        tag = 0
-                                        channel.unsequenced += 1
-                                    else:
-                                        tag = confirms.published = confirms.published + 1
-                                    target.publish(channel, tag, route, header, buf[body_pos:last], mandatory)
                                     if clock() < until:
                                         continue
                                     connection.rest()

@@ -11,7 +11,8 @@ import re
 from collections.abc import Mapping
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.model.patterns import compile_pattern
+from brokers.engine.core.model.budget import WorkBudget
+from brokers.engine.core.model.patterns import matches
 from brokers.engine.core.model.topology import (
     DEFAULT_EXCHANGE,
     RESERVED_PREFIX,
@@ -52,29 +53,36 @@ class Authorizer:
         """At least one of the three, as passive declarations need."""
         permission = self._permission
         for pattern in (permission.read, permission.write):
-            if compile_pattern(pattern)(_public(kind, name)):
+            if matches(pattern, _public(kind, name)):
                 return
         self.configure(kind, name)
 
     def _check(self, pattern: str, kind: ResourceKind, name: str) -> None:
         shown = _public(kind, name)
-        if not compile_pattern(pattern)(shown):
+        if not matches(pattern, shown):
             named = errors.resource(kind, shown, self._vhost)
             raise errors.access_refused(f"access to {named} refused for user '{self._user}'")
 
 
 def check_topic(
-    permissions: TopicPermissions, user: str, vhost: str, exchange: str, key: str, *, write: bool
+    permissions: TopicPermissions,
+    user: str,
+    vhost: str,
+    exchange: str,
+    key: str,
+    *,
+    write: bool,
+    budget: WorkBudget | None = None,
 ) -> None:
     """Whether ``user`` may publish (``write``) or bind with routing key ``key`` at a topic exchange: always
-    where no topic permission is set for it. Raises ``AmqpError`` 403."""
+    where no topic permission is set for it. Raises ``AmqpError`` 403, or 406 when ``budget`` is used up."""
     granted = permissions.get(user, {}).get(vhost, {}).get(exchange)
     if granted is None:
         return
     pattern = granted.write if write else granted.read
     for name, value in (("{username}", user), ("{vhost}", vhost)):
         pattern = pattern.replace(name, re.escape(value))
-    if not compile_pattern(pattern)(key):
+    if not matches(pattern, key, budget):
         raise errors.access_refused(
             f"access to topic '{key}' in exchange '{exchange}' in vhost '{vhost}' refused for user '{user}'"
         )

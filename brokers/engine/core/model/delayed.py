@@ -9,7 +9,7 @@ has waited is negative, so that no second delayed exchange makes it wait again.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.model.arguments import Arguments
@@ -17,6 +17,7 @@ from brokers.engine.core.model.arguments import Arguments
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from brokers.engine.core.model.budget import WorkBudget
     from brokers.engine.core.model.tables import Headers, RoutingTable
     from brokers.engine.core.model.topology import Binding, Destination
 
@@ -62,8 +63,6 @@ def delay(value: object) -> int:
 class DelayedTable:
     """The bindings of a delayed exchange: those of the type it delays for."""
 
-    needs_headers: ClassVar[bool] = True
-
     def __init__(self, inner: RoutingTable) -> None:
         self._inner = inner
 
@@ -73,5 +72,5 @@ class DelayedTable:
     def remove(self, binding: Binding) -> None:
         self._inner.remove(binding)
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
-        return self._inner.match(keys, headers)
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
+        return self._inner.match(keys, headers, budget)

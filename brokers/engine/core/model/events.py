@@ -45,6 +45,13 @@ class DefinitionsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class TracingChanged:
+    """The firehose of ``vhost`` was switched on or off."""
+
+    vhost: str
+
+
+@dataclass(frozen=True, slots=True)
 class VHostCreated:
     name: str
 
@@ -93,6 +100,7 @@ Event = (
     | QueueChanged
     | QueueDeleted
     | DefinitionsChanged
+    | TracingChanged
     | VHostCreated
     | VHostDeleted
     | UserChanged

@@ -19,6 +19,7 @@ from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.model.arguments import Arguments, to_json
 
 if TYPE_CHECKING:
+    from brokers.engine.core.model.budget import WorkBudget
     from brokers.engine.core.model.tables import Headers
     from brokers.engine.core.model.topology import Binding, BindingKey, Destination
 
@@ -61,7 +62,6 @@ class ConsistentHashTable:
         self._header = arguments.get(HASH_HEADER)
         property_ = arguments.get(HASH_PROPERTY)
         self._property = property_ if isinstance(property_, str) and property_ in PROPERTIES else None
-        self.needs_headers = self._header is not None or self._property is not None
         self._bindings: dict[BindingKey, tuple[int, float, Destination]] = {}
 
     def add(self, binding: Binding) -> None:
@@ -74,10 +74,14 @@ class ConsistentHashTable:
     def remove(self, binding: Binding) -> None:
         self._bindings.pop(binding.key, None)
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
         if not self._bindings:
             return ()
-        hashes = {_hash(self._hashed(key, headers)) for key in keys}
+        if self._header is not None or self._property is not None:
+            keys = keys[:1]  # the routing key is not hashed, so all keys give the same result
+        values = [self._hashed(key, headers) for key in keys]
+        budget.spend(sum(4 + len(value) // 4 + 3 * len(self._bindings) for value in values))
+        hashes = set(map(_hash, values))
         return {chosen for key in hashes if (chosen := self._choose(key)) is not None}
 
     def _choose(self, key: int) -> Destination | None:

@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.model.patterns import check_pattern, compile_pattern
+from brokers.engine.core.model.patterns import check_pattern, matches
 from brokers.engine.core.model.queue_arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.engine.core.model.queue_settings import strictness
 from brokers.engine.core.model.topology import DELAY_QUEUE, QueueInfo
 
 if TYPE_CHECKING:
+    from brokers.engine.core.model.budget import WorkBudget
     from brokers.engine.core.model.vhost import VHost
 
 APPLY_TO = ("all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams")
@@ -37,15 +38,17 @@ class Policy:
     priority: int = 0
     definition: Mapping[str, object] = field(default_factory=dict, hash=False)
 
-    def covers(self, name: str, *kinds: str) -> bool:
+    def covers(self, name: str, *kinds: str, budget: WorkBudget | None = None) -> bool:
         """Whether it is for something called ``name`` that goes by any of ``kinds`` in ``APPLY_TO``."""
-        return self.apply_to in ("all", *kinds) and compile_pattern(self.pattern)(name)
+        return self.apply_to in ("all", *kinds) and matches(self.pattern, name, budget)
 
 
-def effective(policies: Iterable[Policy], name: str, *kinds: str) -> Policy | None:
+def effective(
+    policies: Iterable[Policy], name: str, *kinds: str, budget: WorkBudget | None = None
+) -> Policy | None:
     """The policy in force for ``name``: of those that cover it the one with the highest priority (among
     equals the first by name)."""
-    covering = [policy for policy in policies if policy.covers(name, *kinds)]
+    covering = [policy for policy in policies if policy.covers(name, *kinds, budget=budget)]
     return min(covering, key=lambda policy: (-policy.priority, policy.name), default=None)
 
 
@@ -81,9 +84,11 @@ def merged(policy: Policy | None, operator: Policy | None) -> dict[str, object]:
     return definition
 
 
-def alternate_exchange(vhost: VHost, exchange: str) -> str | None:
+def alternate_exchange(vhost: VHost, exchange: str, budget: WorkBudget | None = None) -> str | None:
     """The alternate exchange that a policy gives to an exchange, if any."""
-    policy = effective(vhost.policies.values(), exchange, "exchanges")
+    if budget is not None:
+        budget.spend(2 * len(vhost.policies))
+    policy = effective(vhost.policies.values(), exchange, "exchanges", budget=budget)
     name = policy.definition.get(ALTERNATE_EXCHANGE) if policy is not None else None
     return name if isinstance(name, str) else None
 

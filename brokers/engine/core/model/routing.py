@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.model.arguments import string_argument, type_name
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.delayed import delay_of
 from brokers.engine.core.model.policies import ALTERNATE_EXCHANGE, alternate_exchange
 from brokers.engine.core.model.tables import Headers
@@ -23,6 +24,8 @@ CC, BCC = "CC", "BCC"
 taken out of the message before it is delivered."""
 MAX_ROUTES = 1024
 """How many routing keys they name together: each is looked up while others wait."""
+EXCHANGE_STEPS = 6
+"""The cost of visiting an exchange, apart from matching its bindings."""
 
 
 def check_sender_routes(headers: Mapping[str, object]) -> None:
@@ -46,7 +49,12 @@ def sender_routes(headers: Mapping[str, object]) -> tuple[str, ...]:
 
 
 def route(
-    vhost: VHost, exchange: str, routing_key: str, headers: Headers, also: Sequence[str] = ()
+    vhost: VHost,
+    exchange: str,
+    routing_key: str,
+    headers: Headers,
+    also: Sequence[str] = (),
+    budget: WorkBudget | None = None,
 ) -> tuple[QueueInfo, ...]:
     """The queues that a message published to ``exchange`` reaches, each once.
 
@@ -56,12 +64,13 @@ def route(
     alternate exchange of those where nothing matched; a message to be delayed goes as far as the first
     delayed exchange. ``headers`` is called at most once, and only when
     the way leads through an exchange that looks at headers. Raises ``KeyError`` when there is no such
-    exchange; destinations missing on the way are passed over.
+    exchange; destinations missing on the way are passed over. Raises ``WorkLimitExceeded`` when ``budget``
+    (by default a new one) is used up.
     """
     keys = tuple(dict.fromkeys((routing_key, *also)))
     if exchange == DEFAULT_EXCHANGE:
         return tuple(vhost.queues[key] for key in keys if key in vhost.queues)
-    table = vhost.tables[exchange]
+    budget = budget or WorkBudget()
     once = _Once(headers)
     queues: dict[str, QueueInfo] = {}
     seen = {exchange}
@@ -69,14 +78,15 @@ def route(
     while pending:
         name = pending.pop()
         if name == DEFAULT_EXCHANGE:
-            matched: Iterable[Destination] = [(ResourceKind.QUEUE, key) for key in keys]
+            matched: Collection[Destination] = [(ResourceKind.QUEUE, key) for key in keys]
         else:
             table = vhost.tables[name]
             waiting = vhost.delays.get(name)
             if waiting is not None and delay_of(once()):
                 queues[f"\0{name}"] = waiting
                 continue
-            matched = table.match(keys, once) or _alternate(vhost, vhost.exchanges[name])
+            matched = table.match(keys, once, budget) or _alternate(vhost, vhost.exchanges[name], budget)
+        budget.spend(EXCHANGE_STEPS + len(matched))
         for kind, destination in matched:
             if kind is ResourceKind.QUEUE:
                 queue = vhost.queues.get(destination)
@@ -88,40 +98,37 @@ def route(
     return tuple(queues.values())
 
 
-def needs_headers(vhost: VHost, exchange: str) -> bool:
-    """Whether routes from ``exchange`` depend on a message's headers.
+def static_route(
+    vhost: VHost, exchange: str, routing_key: str, budget: WorkBudget | None = None
+) -> tuple[QueueInfo, ...] | None:
+    """Return the queues that every message with this routing key reaches, or None if they depend on its headers.
 
-    When they do not, a route may be kept per routing key until the topology's generation changes.
+    The result may be cached until the topology's generation changes. Raises as ``route`` does.
     """
-    if exchange == DEFAULT_EXCHANGE:
-        return False
-    seen = {exchange}
-    pending = [exchange]
-    while pending:
-        name = pending.pop()
-        table = vhost.tables.get(name)
-        if table is None:
-            continue
-        if table.needs_headers:
-            return True
-        alternate = [destination for _, destination in _alternate(vhost, vhost.exchanges[name])]
-        for destination in (*vhost.exchanges_from(name), *alternate):
-            if destination not in seen:
-                seen.add(destination)
-                pending.append(destination)
-    return False
+    try:
+        return route(vhost, exchange, routing_key, _no_headers, budget=budget)
+    except _HeadersNeeded:
+        return None
 
 
-def alternate_of(vhost: VHost, exchange: Exchange) -> str | None:
+class _HeadersNeeded(Exception):
+    """An exchange on the route reads the message's headers."""
+
+
+def _no_headers() -> Mapping[str, object]:
+    raise _HeadersNeeded
+
+
+def alternate_of(vhost: VHost, exchange: Exchange, budget: WorkBudget | None = None) -> str | None:
     """The exchange that gets what no binding of ``exchange`` matches, by its argument or else a policy."""
     name = string_argument(exchange.arguments, ALTERNATE_EXCHANGE)
     if name is None and vhost.policies:
-        name = alternate_exchange(vhost, exchange.name)
+        name = alternate_exchange(vhost, exchange.name, budget)
     return name
 
 
-def _alternate(vhost: VHost, exchange: Exchange) -> tuple[Destination, ...]:
-    name = alternate_of(vhost, exchange)
+def _alternate(vhost: VHost, exchange: Exchange, budget: WorkBudget) -> tuple[Destination, ...]:
+    name = alternate_of(vhost, exchange, budget)
     return ((ResourceKind.EXCHANGE, name),) if name is not None else ()
 
 
@@ -149,10 +156,13 @@ def targets(vhost: VHost, exchange: str | None, key: str | None) -> list[str]:
         return [key] if key is not None and key in vhost.queues else []
     if exchange not in vhost.exchanges:
         return []
-    if key is not None and not needs_headers(vhost, exchange):
-        found = [queue.name for queue in route(vhost, exchange, key, dict)]
-        return [name for name in found if name in vhost.queues]
-    return _reachable(vhost, exchange)
+    try:
+        queues = None if key is None else static_route(vhost, exchange, key)
+    except errors.WorkLimitExceeded:
+        queues = None  # the exact result is too expensive, so report every candidate
+    if queues is None:
+        return _reachable(vhost, exchange)
+    return [queue.name for queue in queues if queue.name in vhost.queues]
 
 
 def _reachable(vhost: VHost, exchange: str) -> list[str]:

@@ -21,6 +21,7 @@ from brokers.engine.core.model.events import (
     QueueCreated,
     QueueDeleted,
     Reason,
+    TracingChanged,
     UserChanged,
     UserDeleted,
     VHostCreated,
@@ -170,6 +171,11 @@ def difference(before: MetadataState, after: MetadataState) -> list[Event]:
             same = known is not None and known.password_hash == user.password_hash
             events.append(UserChanged(name, password=not same))
     events += [PoliciesChanged(v.name) for v in after.vhosts.values() if _policies_differ(before, v)]
+    events += [
+        TracingChanged(name)
+        for name, vhost in after.vhosts.items()
+        if name in before.vhosts and before.vhosts[name].tracing != vhost.tracing
+    ]
     events += [NodeRemoved(node) for id_, node in before.nodes.items() if id_ not in after.nodes]
     events += [NodeChanged(node) for id_, node in after.nodes.items() if before.nodes.get(id_) != node]
     return events if events or dump(before) == dump(after) else [DefinitionsChanged()]

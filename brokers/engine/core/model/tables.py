@@ -2,16 +2,18 @@
 
 A table holds the bindings of one exchange and answers ``match``: where a message goes that has these routing keys
 (its own, and those of CC and BCC), each destination once. What that costs follows from what matches, as far as
-possible, not from how many bindings there are.
+possible, not from how many bindings there are. A table charges its search to the ``WorkBudget``; the caller
+charges for the destinations that it returns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from itertools import chain
-from typing import ClassVar, Protocol
+from typing import Protocol
 
 from brokers.engine.core.model.arguments import Arguments, type_class
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.deduplication import DEDUPLICATION
 from brokers.engine.core.model.delayed import DELAYED_MESSAGE, DELAYED_TYPE, DelayedTable
 from brokers.engine.core.model.hashing import CONSISTENT_HASH, ConsistentHashTable
@@ -25,15 +27,11 @@ Headers = Callable[[], Mapping[str, object]]
 class RoutingTable(Protocol):
     """The bindings of one exchange."""
 
-    @property
-    def needs_headers(self) -> bool:
-        """Whether ``match`` looks at more than the routing key."""
-
     def add(self, binding: Binding) -> None: ...
 
     def remove(self, binding: Binding) -> None: ...
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]: ...
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]: ...
 
 
 class _Counted:
@@ -61,14 +59,8 @@ class _Counted:
         return not self._counts
 
 
-def _each(found: Iterable[Iterable[Destination]]) -> Collection[Destination]:
-    return dict.fromkeys(chain.from_iterable(found))
-
-
 class DirectTable:
     """direct: the routing key equals the binding key."""
-
-    needs_headers: ClassVar[bool] = False
 
     def __init__(self) -> None:
         self._keys: dict[str, _Counted] = {}
@@ -82,15 +74,17 @@ class DirectTable:
         if counted.empty:
             del self._keys[binding.routing_key]
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
-        counted = [self._keys[key] for key in keys if key in self._keys]
-        return counted[0].targets() if len(counted) == 1 else _each(one.targets() for one in counted)
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
+        budget.spend(len(keys))
+        matches = [self._keys[key].targets() for key in keys if key in self._keys]
+        if len(matches) == 1:
+            return matches[0]
+        budget.spend(sum(map(len, matches)) // 2)
+        return dict.fromkeys(chain.from_iterable(matches))
 
 
 class FanoutTable:
     """fanout: everything matches."""
-
-    needs_headers: ClassVar[bool] = False
 
     def __init__(self) -> None:
         self._all = _Counted()
@@ -101,14 +95,12 @@ class FanoutTable:
     def remove(self, binding: Binding) -> None:
         self._all.remove(binding.target)
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
         return self._all.targets()
 
 
 class TopicTable:
     """topic: the binding key is a pattern over the words of the routing key."""
-
-    needs_headers: ClassVar[bool] = False
 
     def __init__(self) -> None:
         self._trie: TopicTrie[Destination] = TopicTrie()
@@ -119,8 +111,8 @@ class TopicTable:
     def remove(self, binding: Binding) -> None:
         self._trie.remove(binding.routing_key, binding.target)
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
-        return _each(map(self._trie.match, keys))
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
+        return self._trie.match(keys, budget)
 
 
 X_MATCH = "x-match"
@@ -135,7 +127,7 @@ class HeaderPattern:
     With nothing to ask for, ``all`` matches every message and ``any`` none.
     """
 
-    __slots__ = ("_any", "_wanted")
+    __slots__ = ("_any", "_wanted", "steps")
 
     def __init__(self, arguments: Arguments) -> None:
         mode = arguments.get(X_MATCH, "all")
@@ -146,6 +138,8 @@ class HeaderPattern:
             for name, value in arguments.items()
             if name != X_MATCH and (with_x or not name.startswith("x-"))
         )
+        self.steps = 2 + sum(1 + len(repr(value)) // 32 for _, _, value in self._wanted)
+        """The cost of ``matches``. Values can be large arrays or tables."""
 
     @property
     def places(self) -> list[Hashable]:
@@ -178,8 +172,6 @@ def place(name: str, value: object) -> Hashable:
 class HeadersTable:
     """headers: the binding's arguments ask for headers of the message."""
 
-    needs_headers: ClassVar[bool] = True
-
     def __init__(self) -> None:
         self._patterns: dict[BindingKey, tuple[HeaderPattern, Destination, list[Hashable]]] = {}
         self._by_place: dict[Hashable, dict[BindingKey, None]] = {}
@@ -201,10 +193,11 @@ class HeadersTable:
             if not self._by_place[found]:
                 del self._by_place[found]
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
         if not self._patterns:
             return ()
         present = headers()
+        budget.spend(2 * len(present))
         places: dict[Hashable, None] = {None: None}
         for name, value in present.items():
             places[name] = places[place(name, value)] = None
@@ -212,6 +205,7 @@ class HeadersTable:
         for found in places:
             for key in self._by_place.get(found, ()):
                 pattern, target, _ = self._patterns[key]
+                budget.spend(1 if target in matched else pattern.steps)
                 if target not in matched and pattern.matches(present):
                     matched[target] = None
         return matched
@@ -223,15 +217,13 @@ class NowhereTable:
     Its bindings are kept as metadata; messages published to it through this node reach nobody.
     """
 
-    needs_headers: ClassVar[bool] = False
-
     def add(self, binding: Binding) -> None:
         """Nothing to prepare."""
 
     def remove(self, binding: Binding) -> None:
         """Nothing was prepared."""
 
-    def match(self, keys: Sequence[str], headers: Headers) -> Collection[Destination]:
+    def match(self, keys: Sequence[str], headers: Headers, budget: WorkBudget) -> Collection[Destination]:
         return ()
 
 

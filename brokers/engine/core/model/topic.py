@@ -6,20 +6,51 @@ empty word in its middle.
 
 A key is matched by following all possible positions in the trie at once, word by word, as a
 nondeterministic automaton is run. So the cost is bounded by (words of the key) * (nodes of the trie that
-can be reached), whatever the patterns: a hostile ``#.a.#.a.#.a`` costs no more than its length.
+can be reached), whatever the patterns, and it is charged to a ``WorkBudget``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from typing import Any, Generic, TypeVar
 
+from brokers.engine.core.amqp import errors
+from brokers.engine.core.model.budget import WorkBudget
+
 T = TypeVar("T", bound=Hashable)
+
+MAX_HASH_WILDCARDS = 2
 
 
 def split(key: str) -> list[str]:
     """The words of a routing key or pattern."""
     return key.split(".") if key else []
+
+
+def check_binding_key(key: str) -> None:
+    """Raise ``AmqpError`` 406 if ``key`` has more than ``MAX_HASH_WILDCARDS`` ``#`` words.
+
+    The limit and the text are RabbitMQ's (``rabbit_exchange_type_topic:validate_binding/2``). Only new bindings are
+    checked: those in existing logs and snapshots must still load.
+    """
+    count = split(key).count("#")
+    if count > MAX_HASH_WILDCARDS:
+        # The reply text is cut at 255 bytes, and the reason comes last.
+        shown = key if len(key) <= 40 else f"{key[:40]}..."
+        raise errors.precondition_failed(
+            f"Topic binding key '{shown}' uses {count} '#' wildcards, at most {MAX_HASH_WILDCARDS} are allowed"
+        )
+
+
+def _normalize(pattern: str) -> list[str]:
+    """Return the words of an equivalent pattern in which each run of wildcards has at most one ``#``."""
+    words: list[str] = []
+    for word in split(pattern):
+        if word not in ("*", "#") or not words or words[-1] != "#":
+            words.append(word)
+        elif word == "*":
+            words.insert(-1, word)
+    return words
 
 
 _NO_WORDS: dict[str, Any] = {}
@@ -86,7 +117,7 @@ class TopicTrie(Generic[T]):
 
     def add(self, pattern: str, target: T) -> None:
         node = self._root
-        for word in split(pattern):
+        for word in _normalize(pattern):
             node = node.ensure(word)
         node.add(target)
 
@@ -97,7 +128,7 @@ class TopicTrie(Generic[T]):
         """
         path: list[tuple[_Node[T], str]] = []
         node = self._root
-        for word in split(pattern):
+        for word in _normalize(pattern):
             path.append((node, word))
             below = node.child(word)
             if below is None:
@@ -113,11 +144,28 @@ class TopicTrie(Generic[T]):
             above.drop(word)
             node = above
 
-    def match(self, key: str) -> list[T]:
-        """Targets whose patterns match ``key``; one that several patterns lead to stands once a pattern."""
+    def match(self, keys: Iterable[str], budget: WorkBudget) -> dict[T, int]:
+        """Return a dict whose keys are the targets of all patterns that match any of ``keys``.
+
+        Raises ``WorkLimitExceeded``.
+        """
+        ends: dict[_Node[T], None] = {}
+        for key in keys:
+            for node in self._walk(key, budget):
+                ends[node] = None
+        targets: dict[T, int] = {}
+        for node in ends:
+            budget.spend(len(node.targets) // 2)
+            targets.update(node.targets)
+        return targets
+
+    def _walk(self, key: str, budget: WorkBudget) -> list[_Node[T]]:
+        """Return the nodes that are active after the last word of ``key``."""
+        words = split(key)
+        budget.spend(4 + len(words) // 16)
         active: list[_Node[T]] = []
         _enter(self._root, active, set())
-        for word in split(key):
+        for word in words:
             after: list[_Node[T]] = []
             loops: set[int] = set()
             for node in active:
@@ -131,8 +179,9 @@ class TopicTrie(Generic[T]):
                     _enter(below, after, loops)
             if not after:
                 return []
+            budget.spend(1 + len(after))
             active = after
-        return [target for node in active for target in node.targets]
+        return active
 
     @property
     def empty(self) -> bool:

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from brokers.engine.core.model.arguments import Arguments
+from brokers.engine.core.model.budget import MAX_STEPS, WorkBudget
 from brokers.engine.core.model.delayed import delay_of
 from brokers.engine.core.model.queue_settings import QueueSettings
-from brokers.engine.core.model.routing import alternate_of
+from brokers.engine.core.model.routing import EXCHANGE_STEPS, alternate_of
 from brokers.engine.core.model.tables import Headers, make_table
-from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, Binding, ResourceKind
+from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, Binding, Destination, ResourceKind
 from brokers.engine.core.model.vhost import VHost
+
+MAX_TRACE_STEPS = 2 * MAX_STEPS
+"""A trace also finds the binding behind each destination, which routing does not."""
+BINDING_STEPS = 8
+"""The cost of building a table for one binding, in addition to the size of its key and arguments."""
 
 
 class Via(StrEnum):
@@ -60,9 +66,18 @@ class DeadLetterTrace:
     problem: str
 
 
-def trace(vhost: VHost, exchange: str, routing_key: str, headers: Headers, also: Sequence[str] = ()) -> Trace:
+def trace(
+    vhost: VHost,
+    exchange: str,
+    routing_key: str,
+    headers: Headers,
+    also: Sequence[str] = (),
+    budget: WorkBudget | None = None,
+) -> Trace:
     """How a message published to ``exchange`` goes; reaches what ``routing.route`` finds, except that it
-    does not stop where a message is delayed. Raises ``KeyError`` when there is no such exchange."""
+    does not stop where a message is delayed. Raises ``KeyError`` when there is no such exchange, and
+    ``WorkLimitExceeded`` when ``budget`` (by default a new one) is used up."""
+    budget = budget or WorkBudget(MAX_TRACE_STEPS)
     if exchange != DEFAULT_EXCHANGE:
         vhost.exchanges[exchange]
     keys = (routing_key, *also)
@@ -78,7 +93,10 @@ def trace(vhost: VHost, exchange: str, routing_key: str, headers: Headers, also:
             wait = RoutingStep(name, ResourceKind.EXCHANGE, name, Via.DELAY)
             steps.append(wait)
             way += (wait,)
-        onward = _onward(vhost, name, keys, headers)
+        onward = _onward(vhost, name, keys, headers, budget)
+        budget.spend(
+            EXCHANGE_STEPS + len(onward) * (1 + len(way))
+        )  # each destination gets a copy of the path
         if not onward:
             dead_ends.append(name)
         for step in onward:
@@ -95,7 +113,12 @@ def trace(vhost: VHost, exchange: str, routing_key: str, headers: Headers, also:
 
 
 def trace_dead_letter(
-    vhost: VHost, queue: str, settings: QueueSettings, routing_key: str, headers: Headers
+    vhost: VHost,
+    queue: str,
+    settings: QueueSettings,
+    routing_key: str,
+    headers: Headers,
+    budget: WorkBudget | None = None,
 ) -> DeadLetterTrace | None:
     """The way of a message that came into ``queue`` under ``routing_key`` and dies there; None when nothing
     is dead-lettered."""
@@ -106,7 +129,7 @@ def trace_dead_letter(
     if exchange != DEFAULT_EXCHANGE and exchange not in vhost.exchanges:
         nowhere = Trace({}, (), (exchange,))
         return DeadLetterTrace(queue, exchange, key, nowhere, "no-exchange")
-    found = trace(vhost, exchange, key, headers)
+    found = trace(vhost, exchange, key, headers, budget=budget)
     problem = ""
     if not found.reached:
         problem = "unroutable"
@@ -115,7 +138,9 @@ def trace_dead_letter(
     return DeadLetterTrace(queue, exchange, key, found, problem)
 
 
-def _onward(vhost: VHost, exchange: str, keys: Sequence[str], headers: Headers) -> list[RoutingStep]:
+def _onward(
+    vhost: VHost, exchange: str, keys: Sequence[str], headers: Headers, budget: WorkBudget
+) -> list[RoutingStep]:
     """Where a message goes from one exchange, each destination once."""
     if exchange == DEFAULT_EXCHANGE:
         return [
@@ -124,29 +149,39 @@ def _onward(vhost: VHost, exchange: str, keys: Sequence[str], headers: Headers) 
             if key in vhost.queues
         ]
     table = vhost.tables[exchange]
-    matched = table.match(keys, headers)
+    matched = table.match(keys, headers, budget)
     if matched:
-        bindings = _matching(vhost, exchange, keys, headers)
+        bindings = _matching(vhost, exchange, keys, headers, matched, budget)
         return [_step(bindings[target]) for target in matched if target in bindings]
-    alternate = alternate_of(vhost, vhost.exchanges[exchange])
+    alternate = alternate_of(vhost, vhost.exchanges[exchange], budget)
     return (
         [] if alternate is None else [RoutingStep(exchange, ResourceKind.EXCHANGE, alternate, Via.ALTERNATE)]
     )
 
 
 def _matching(
-    vhost: VHost, exchange: str, keys: Sequence[str], headers: Headers
+    vhost: VHost,
+    exchange: str,
+    keys: Sequence[str],
+    headers: Headers,
+    matched: Collection[Destination],
+    budget: WorkBudget,
 ) -> dict[tuple[ResourceKind, str], Binding]:
     """A binding to each destination that matches by itself."""
     info = vhost.exchanges[exchange]
     found: dict[tuple[ResourceKind, str], Binding] = {}
-    for binding in vhost.bindings_from(exchange):
-        if binding.target in found:
-            continue
-        alone = make_table(info.type, info.arguments)
-        alone.add(binding)
-        if alone.match(keys, headers):
-            found[binding.target] = binding
+    for target in matched:
+        for binding in vhost.bindings_to(target):
+            budget.spend(1)
+            if binding.source != exchange:
+                continue
+            size = len(repr(binding.arguments)) if binding.arguments else 0
+            budget.spend(BINDING_STEPS + binding.routing_key.count(".") + size // 16)
+            alone = make_table(info.type, info.arguments)
+            alone.add(binding)
+            if alone.match(keys, headers, budget):
+                found[target] = binding
+                break
     return found
 
 

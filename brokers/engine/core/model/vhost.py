@@ -47,8 +47,6 @@ class VHost:
         self._bindings: dict[BindingKey, Binding] = {}
         self._by_source: dict[str, dict[BindingKey, Binding]] = {}
         self._by_target: dict[Destination, dict[BindingKey, Binding]] = {}
-        self._onward: dict[str, dict[BindingKey, Binding]] = {}
-        """By source, the bindings to exchanges: few among many."""
 
     def declare_predeclared(self) -> None:
         """Put the exchanges in place that every vhost has."""
@@ -114,10 +112,6 @@ class VHost:
     def bindings_from(self, source: str) -> Collection[Binding]:
         return self._by_source.get(source, {}).values()
 
-    def exchanges_from(self, source: str) -> Collection[str]:
-        """The exchanges that ``source`` is bound to."""
-        return dict.fromkeys(binding.destination for binding in self._onward.get(source, {}).values())
-
     def bindings_to(self, target: Destination) -> Collection[Binding]:
         return self._by_target.get(target, {}).values()
 
@@ -129,8 +123,6 @@ class VHost:
         self._bindings[key] = binding
         self._by_source.setdefault(binding.source, {})[key] = binding
         self._by_target.setdefault(binding.target, {})[key] = binding
-        if binding.kind is ResourceKind.EXCHANGE:
-            self._onward.setdefault(binding.source, {})[key] = binding
         self.tables[binding.source].add(binding)
         return True
 
@@ -146,8 +138,6 @@ class VHost:
             return  # of an exchange that is bound to itself
         _discard(self._by_source, binding.source, key)
         _discard(self._by_target, binding.target, key)
-        if binding.kind is ResourceKind.EXCHANGE:
-            _discard(self._onward, binding.source, key)
         self.tables[binding.source].remove(binding)
 
     def _unused(self, sources: Iterable[str]) -> list[str]:

@@ -81,6 +81,7 @@ class ExpiryAndLimits:
         self._under_way = 0
         self._put_off: list[tuple[int, list[int]]] = []
         """Heap of (due, positions) whose dead letters are to be tried again."""
+        self._letters_paused_until = 0
         self._refused: deque[tuple[EntryMessages, int]] = deque()
         """Batches of which all messages from a place on were refused and are dead-lettered."""
         self._incoming: dict[int, tuple[int, int]] = {}
@@ -268,6 +269,8 @@ class ExpiryAndLimits:
         """
         dispatcher = self._dispatcher
         self.due = min((heap[0][0] for heap in (self._waiting, self._put_off) if heap), default=NEVER)
+        if self._now < self._letters_paused_until:
+            self.due = min(self.due, self._letters_paused_until)
         if dispatcher.judge is not None and self._roomy:
             if done:
                 self._fresh = NEVER
@@ -415,7 +418,7 @@ class ExpiryAndLimits:
     @property
     def _sends_letters(self) -> bool:
         room = self._under_way < LETTERS and self.settings.dead_letter_exchange is not None
-        return room and bool(self._letters)
+        return room and bool(self._letters) and self._now >= self._letters_paused_until
 
     def buried(self, positions: Iterable[int]) -> None:
         """The dead letters of these are safe, or have nowhere to go: the queue lets go of them."""
@@ -435,6 +438,10 @@ class ExpiryAndLimits:
         self._under_way -= len(positions)
         if positions:
             heappush(self._put_off, (self._now + wait, positions))
+
+    def pause_letters(self, schedule: Callable[[int], int]) -> None:
+        """Send no dead letters of stored messages until the time ``schedule(now)``, in milliseconds."""
+        self._letters_paused_until = schedule(self._now)
 
 
 def _lower(life: int | None, ttl: int | None) -> int:

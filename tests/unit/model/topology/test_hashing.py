@@ -10,7 +10,7 @@ import pytest
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.model.hashing import MessageHeaders
-from brokers.engine.core.model.routing import needs_headers, route
+from brokers.engine.core.model.routing import route, static_route
 from tests.unit.model.topology.support import Client, Cluster
 
 KEYS = [f"key-{i}" for i in range(3000)]
@@ -62,7 +62,7 @@ def test_without_bindings_nothing_is_reached(cluster: Cluster, client: Client) -
 
 def test_hash_header(cluster: Cluster, client: Client) -> None:
     declare(client, {"a": "1", "b": "1"}, **{"hash-header": "id"})
-    assert needs_headers(cluster.metadata.state.vhosts["/"], "h")
+    assert static_route(cluster.metadata.state.vhosts["/"], "h", "any") is None
     chosen = {value: cluster.routed("h", "any", {"id": value}) for value in range(50)}
     assert len(set(map(frozenset, chosen.values()))) == 2
     assert all(cluster.routed("h", "other", {"id": value}) == found for value, found in chosen.items())

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.model.patterns import check_pattern, compile_pattern, follow
+from brokers.engine.core.model.budget import WorkBudget
+from brokers.engine.core.model.patterns import check_pattern, follow, matches
 from tests.unit.model.steps import steps
 
 parts = st.recursive(
@@ -45,9 +46,9 @@ parts = st.recursive(
 
 @given(parts, st.lists(st.text("abAB.\n", max_size=6), min_size=1, max_size=5))
 def test_all_ways_at_once_match_what_one_after_the_other_does(pattern: str, names: list[str]) -> None:
-    matches = follow(_parser.parse(pattern))
+    matcher = follow(_parser.parse(pattern))
     for name in names:
-        assert matches(name) is (re.search(pattern, name) is not None), (pattern, name)
+        assert matcher(name, WorkBudget()) is (re.search(pattern, name) is not None), (pattern, name)
 
 
 @pytest.mark.parametrize(
@@ -56,15 +57,15 @@ def test_all_ways_at_once_match_what_one_after_the_other_does(pattern: str, name
 )
 def test_no_name_takes_long(pattern: str) -> None:
     check_pattern(pattern)
-    matches = compile_pattern(pattern)
-    few, many = (steps(lambda size=size: matches("a" * size + "!")) for size in (50, 200))  # type: ignore[misc]
+    matches(pattern, "")
+    few, many = (steps(lambda size=size: matches(pattern, "a" * size + "!")) for size in (50, 200))  # type: ignore[misc]
     assert many < 20 * few
 
 
 def test_plain_ones_are_left_to_python() -> None:
     for pattern in (".*", r"^(?!amq\.).*", "^(orders|jobs)\\.", "^ha-", "^[a-z]+\\.[0-9]+$"):
-        matches = compile_pattern(pattern)
-        assert steps(lambda: matches("a" * 255)) < 50  # noqa: B023
+        matches(pattern, "a" * 255)
+        assert steps(lambda: matches(pattern, "a" * 255)) < 150  # noqa: B023
 
 
 @pytest.mark.parametrize("pattern", ["(", "a**", r"^(a+)+\1$", "(?>a+)*a*a*a*"])
@@ -72,4 +73,4 @@ def test_what_cannot_be_matched_is_refused_and_matches_nothing(pattern: str) -> 
     with pytest.raises(AmqpError) as refused:
         check_pattern(pattern)
     assert refused.value.code == 406
-    assert not compile_pattern(pattern)("aa")
+    assert not matches(pattern, "aa")

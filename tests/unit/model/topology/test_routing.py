@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.model.routing import needs_headers, route
+from brokers.engine.core.model.routing import route, static_route
 from tests.unit.model.topology.support import Client, Cluster
 
 
@@ -149,19 +149,20 @@ def test_alternate_exchanges_may_form_a_circle(cluster: Cluster, client: Client)
     assert cluster.routed("a", "k") == set()
 
 
-def test_needs_headers_looks_along_the_whole_way(cluster: Cluster, client: Client) -> None:
+def test_a_route_is_static_unless_an_exchange_on_it_reads_headers(cluster: Cluster, client: Client) -> None:
     vhost = cluster.metadata.state.vhosts["/"]
     exchange(client, "a")
     exchange(client, "b")
     exchange(client, "c", **{"alternate-exchange": "a"})
     link(client, "a", "b")
     link(client, "b", "a")
-    assert not any(needs_headers(vhost, name) for name in ("", "a", "b", "c", "amq.topic", "missing"))
-    assert needs_headers(vhost, "amq.headers")
+    client.ok(m.QueueDeclare(queue="by-header"))
+    client.ok(m.QueueBind(queue="by-header", exchange="amq.match", arguments={"k": 1}))
+    assert all(static_route(vhost, name, "") == () for name in ("", "a", "b", "c", "amq.topic"))
     link(client, "b", "amq.match")
-    assert all(needs_headers(vhost, name) for name in ("a", "b", "c"))
+    assert all(static_route(vhost, name, "") is None for name in ("amq.match", "a", "b", "c"))
     client.ok(m.ExchangeUnbind(destination="amq.match", source="b"))
-    assert not needs_headers(vhost, "a")
+    assert static_route(vhost, "a", "") == ()
 
 
 def test_a_missing_exchange_is_an_error(cluster: Cluster) -> None:

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.model.routing import MAX_ROUTES, check_sender_routes, needs_headers, route
+from brokers.engine.core.model.budget import WorkBudget
+from brokers.engine.core.model.routing import MAX_ROUTES, check_sender_routes, route, static_route
 from brokers.engine.core.model.tables import HeaderPattern, HeadersTable
 from brokers.engine.core.model.topology import Binding, Exchange, QueueInfo, ResourceKind
 from brokers.engine.core.model.vhost import VHost
@@ -46,7 +47,7 @@ def test_bindings_that_do_not_match_cost_nothing(
         made = vhost(type_, count, asks)
 
         def act() -> None:
-            needs_headers(made, "x")
+            static_route(made, "x", "k7")
             found = route(made, "x", "k7", lambda: {"kind": "order", "tenant": 7})
             assert [queue.name for queue in found] == ["q7"]
 
@@ -95,4 +96,4 @@ def test_headers_find_what_matches_and_nothing_else(
         if binding not in left:
             table.remove(binding)
     wanted = {binding.target for binding in left if HeaderPattern(binding.arguments).matches(headers)}
-    assert set(table.match([""], lambda: headers)) == wanted
+    assert set(table.match([""], lambda: headers, WorkBudget())) == wanted

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import TypeVar
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.topic import TopicTrie, split
 
 words = st.sampled_from(["a", "b", "", "*", "#"])
 patterns = st.lists(words, max_size=6).map(".".join)
 keys = st.lists(st.sampled_from(["a", "b", "c", ""]), max_size=7).map(".".join)
+
+
+T = TypeVar("T", str, int)
+
+
+def matched(trie: TopicTrie[T], key: str) -> list[T]:
+    return list(trie.match([key], WorkBudget()))
 
 
 def matches(pattern: str, key: str) -> bool:
@@ -36,7 +45,7 @@ def test_matches_as_the_naive_matcher_does(bound: list[str], key: str) -> None:
     trie: TopicTrie[str] = TopicTrie()
     for pattern in bound:
         trie.add(pattern, pattern)
-    assert sorted(trie.match(key)) == sorted(pattern for pattern in bound if matches(pattern, key))
+    assert sorted(matched(trie, key)) == sorted(pattern for pattern in bound if matches(pattern, key))
 
 
 @settings(deadline=None)
@@ -55,7 +64,7 @@ def test_removing_leaves_the_rest_and_prunes(
     fresh: TopicTrie[int] = TopicTrie()
     for pattern, target in order[:kept]:
         fresh.add(pattern, target)
-    assert sorted(trie.match(key)) == sorted(fresh.match(key))
+    assert sorted(matched(trie, key)) == sorted(matched(fresh, key))
     assert trie.size() == fresh.size()
     assert trie.empty is (kept == 0)
 
@@ -84,7 +93,7 @@ def test_removing_leaves_the_rest_and_prunes(
 def test_examples(pattern: str, key: str, expected: bool) -> None:
     trie: TopicTrie[str] = TopicTrie()
     trie.add(pattern, "q")
-    assert trie.match(key) == (["q"] if expected else [])
+    assert matched(trie, key) == (["q"] if expected else [])
 
 
 def test_removing_what_is_not_there_is_an_error_and_changes_nothing() -> None:
@@ -93,12 +102,12 @@ def test_removing_what_is_not_there_is_an_error_and_changes_nothing() -> None:
     for pattern, target in (("a", "q"), ("a.b.c", "q"), ("a.b", "other"), ("a.*", "q")):
         with pytest.raises(KeyError):
             trie.remove(pattern, target)
-    assert trie.match("a.b") == ["q"]
+    assert matched(trie, "a.b") == ["q"]
 
 
 def test_many_hashes_do_not_explode() -> None:
     """A matcher that tries each way for each ``#`` would take longer than the universe here."""
     trie: TopicTrie[str] = TopicTrie()
     trie.add(".".join(["#.a"] * 64), "q")
-    assert trie.match(".".join(["a"] * 63 + ["b"] + ["a"] * 63)) == ["q"]
-    assert trie.match(".".join(["a"] * 127 + ["b"])) == []
+    assert matched(trie, ".".join(["a"] * 63 + ["b"] + ["a"] * 63)) == ["q"]
+    assert matched(trie, ".".join(["a"] * 127 + ["b"])) == []

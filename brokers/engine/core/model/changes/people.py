@@ -11,6 +11,7 @@ from brokers.engine.core.model.events import (
     Event,
     PoliciesChanged,
     Reason,
+    TracingChanged,
     UserChanged,
     UserDeleted,
     VHostCreated,
@@ -50,7 +51,7 @@ def set_tracing(state: MetadataState, command: Command) -> tuple[object, list[Ev
     if vhost.tracing == on:
         return None, []
     vhost.tracing = on
-    return None, [DefinitionsChanged()]
+    return None, [TracingChanged(vhost.name)]
 
 
 def delete_vhost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:

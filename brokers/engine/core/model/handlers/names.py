@@ -8,6 +8,7 @@ from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.errors import resource
 from brokers.engine.core.amqp.properties import BasicProperties, parse_expiration
 from brokers.engine.core.model.authorize import check_topic
+from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.equivalence import check_access
 from brokers.engine.core.model.handlers.decision import Context
 from brokers.engine.core.model.metadata import Metadata
@@ -55,11 +56,18 @@ def usable_queue(metadata: Metadata, context: Context, name: str) -> QueueInfo:
     return queue
 
 
-def publishable(metadata: Metadata, vhost: str, user: str, exchange: str, keys: Sequence[str] = ()) -> VHost:
+def publishable(
+    metadata: Metadata,
+    vhost: str,
+    user: str,
+    exchange: str,
+    keys: Sequence[str] = (),
+    budget: WorkBudget | None = None,
+) -> VHost:
     """The vhost to route in, when ``user`` may publish to ``exchange`` with each of the routing ``keys``.
 
     Holds until ``metadata.generation`` changes. Raises ``AmqpError``: 403 without write permission or for
-    an internal exchange, 404 when there is none.
+    an internal exchange, 404 when there is none, 406 when topic permissions use up ``budget``.
     """
     metadata.authorizer(user, vhost).write(ResourceKind.EXCHANGE, exchange)
     if exchange != DEFAULT_EXCHANGE:
@@ -70,7 +78,9 @@ def publishable(metadata: Metadata, vhost: str, user: str, exchange: str, keys: 
             )
         if found.type == "topic":
             for key in keys:
-                check_topic(metadata.state.topic_permissions, user, vhost, exchange, key, write=True)
+                check_topic(
+                    metadata.state.topic_permissions, user, vhost, exchange, key, write=True, budget=budget
+                )
     return metadata.state.vhost(vhost)
 
 

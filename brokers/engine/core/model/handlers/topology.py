@@ -26,6 +26,7 @@ from brokers.engine.core.model.placement import asked_size, group_size
 from brokers.engine.core.model.policies import ALTERNATE_EXCHANGE
 from brokers.engine.core.model.queue_arguments import DEAD_LETTER_EXCHANGE, QUEUE_TYPE, check_queue_arguments
 from brokers.engine.core.model.tables import TABLES, X_MATCH, X_MATCH_MODES
+from brokers.engine.core.model.topic import check_binding_key
 from brokers.engine.core.model.topology import RESERVED_PREFIX, Binding, Exchange, QueueInfo, ResourceKind
 
 NAME_PREFIX = "x-name-prefix"
@@ -304,6 +305,8 @@ def _validate(source: Exchange, binding: Binding) -> None:
         type_ = str(source.arguments.get(DELAYED_TYPE))
     if type_ == CONSISTENT_HASH:
         check_weight(binding.routing_key)
+    if type_ == "topic":
+        check_binding_key(binding.routing_key)
     if type_ != "headers" or X_MATCH not in binding.arguments:
         return
     mode = binding.arguments[X_MATCH]

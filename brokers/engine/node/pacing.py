@@ -1,0 +1,40 @@
+"""Keeps the node's own routing work from occupying the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from time import monotonic
+
+SLICE_S = 0.005
+OVER_BUDGET_RETRY_MS = 10_000
+"""Delay before a stored message that exceeded the routing budget is routed again."""
+OVER_BUDGET_PAUSE_MS = 1_000
+
+
+class Pacer:
+    """Lets a coroutine yield to the event loop by elapsed time, for loops whose items vary widely in cost."""
+
+    def __init__(self) -> None:
+        self._until = monotonic() + SLICE_S
+
+    async def pace(self) -> None:
+        """Yield if the current slice is used up."""
+        if monotonic() >= self._until:
+            await asyncio.sleep(0)
+            self._until = monotonic() + SLICE_S
+
+
+class OverBudgetBackoff:
+    """Spaces out attempts to route stored messages that exceed the routing budget.
+
+    Each failed attempt costs a full budget and will be repeated. All queues share one schedule, so the node
+    makes about one such attempt per ``OVER_BUDGET_PAUSE_MS``, however many queues and messages are affected.
+    """
+
+    def __init__(self) -> None:
+        self._last_slot_ms = 0
+
+    def reserve(self, now_ms: int) -> int:
+        """Return the time until which a queue must pause after a failed attempt."""
+        self._last_slot_ms = max(self._last_slot_ms, now_ms) + OVER_BUDGET_PAUSE_MS
+        return self._last_slot_ms
