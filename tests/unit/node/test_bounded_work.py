@@ -288,7 +288,7 @@ def test_the_control_api_enforces_the_limits(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client = await broker.connect()
         await client.call(m.QueueDeclare("q", durable=True))
-        binding = {"vhost": "/", "source": "amq.topic", "destination": "q", "routing_key": "#.#.#"}
+        binding = {"vhost": "/", "source": "amq.topic", "destination": "q", "routing_key": "#.a.#.b.#"}
         with pytest.raises(ControlError, match="at most 2 are allowed"):
             await broker.call("bind", kind="queue", **binding)
         imported = await broker.call(

@@ -30,10 +30,11 @@ def split(key: str) -> list[str]:
 def check_binding_key(key: str) -> None:
     """Raise ``AmqpError`` 406 if ``key`` has more than ``MAX_HASH_WILDCARDS`` ``#`` words.
 
-    The limit and the text are RabbitMQ's (``rabbit_exchange_type_topic:validate_binding/2``). Only new bindings are
-    checked: those in existing logs and snapshots must still load.
+    The limit and the text are RabbitMQ 4.3's (``rabbit_exchange_type_topic:validate_binding/2``). Unlike there, a
+    run of adjacent wildcards counts once: it costs no more to match, and RabbitMQ 4.2 accepts it. Only new bindings
+    are checked: those in existing logs and snapshots must still load.
     """
-    count = split(key).count("#")
+    count = _normalize(key).count("#")
     if count > MAX_HASH_WILDCARDS:
         # The reply text is cut at 255 bytes, and the reason comes last.
         shown = key if len(key) <= 40 else f"{key[:40]}..."

@@ -190,13 +190,14 @@ def test_a_topic_binding_key_has_at_most_two_hash_wildcards(client: Client, type
     client.ok(m.ExchangeDeclare(exchange="x", type=type_, arguments={"x-delayed-type": "topic"}))
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange="x", routing_key="#.a#.##.*.#"))
-    client.ok(m.QueueBind(queue="q", exchange="amq.direct", routing_key="#.#.#"))
+    client.ok(m.QueueBind(queue="q", exchange="x", routing_key="#.#.*.#.a.#"))
+    client.ok(m.QueueBind(queue="q", exchange="amq.direct", routing_key="#.a.#.b.#"))
     error = (
-        "406 PRECONDITION_FAILED - Topic binding key '#.a.#.#' uses 3 '#' wildcards, at most 2 are allowed"
+        "406 PRECONDITION_FAILED - Topic binding key '#.a.#.b.#' uses 3 '#' wildcards, at most 2 are allowed"
     )
-    assert client.refused(m.QueueBind(queue="q", exchange="x", routing_key="#.a.#.#")) == error
+    assert client.refused(m.QueueBind(queue="q", exchange="x", routing_key="#.a.#.b.#")) == error
     assert (
-        client.refused(m.ExchangeBind(destination="amq.direct", source="x", routing_key="#.a.#.#")) == error
+        client.refused(m.ExchangeBind(destination="amq.direct", source="x", routing_key="#.a.#.b.#")) == error
     )
 
 
