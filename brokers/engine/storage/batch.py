@@ -33,7 +33,8 @@ def small(type_: int, group: int, index: int = 0, payload: bytes = b"") -> Small
 
 def small_hard(record: HardState, owner: GroupLog | None = None) -> Small:
     """A hard state."""
-    return Small(fmt.Framed(fmt.HARD, 0, record.group, record.vote, record.term), record, owner)
+    vote = fmt.pack_vote(record.vote, record.required_index)
+    return Small(fmt.Framed(fmt.HARD, 0, record.group, vote, record.term), record, owner)
 
 
 def small_snapshot(record: Snapshot, owner: GroupLog | None = None, kind: int = 0) -> Small:

@@ -287,7 +287,8 @@ class Catalog:
         if summary.hurt is not None:
             group.damaged = summary.hurt
         if summary.hard is not None:
-            group.hard = group.hard_written = HardState(summary.group, *summary.hard)
+            term, vote = summary.hard
+            group.hard = group.hard_written = HardState(summary.group, term, *fmt.unpack_vote(vote))
             group.hard_segment = segment.number
         if summary.snapshot is not None:
             place = summary.snapshot

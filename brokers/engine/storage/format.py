@@ -27,7 +27,7 @@ What a type puts where:
 type   index        term               kind   payload
 ====== ============ ================== ====== =======================================================
 ENTRY  index        term               kind   the entry's
-HARD   vote         term
+HARD   vote         term                      (the upper 48 bits of the vote hold the required index)
 SNAP   index        term               flags  u64 keep_from, u32 length of membership, membership, state
 GONE                                          (the group was removed)
 HURT   index                                  (the group was found damaged from this index on)
@@ -83,6 +83,7 @@ _CRC = struct.Struct(">I")
 _SNAP = struct.Struct(">QI")
 _COPY = 4 + HEADER
 _MASK = 0xFFFFFFFF
+_NODE_ID_BITS = 16
 
 
 class Header(NamedTuple):
@@ -107,6 +108,20 @@ class Framed(NamedTuple):
     index: int  # type: ignore[assignment]  # the word of Raft, and nobody looks up values in a header
     term: int
     parts: tuple[bytes, ...] = ()
+
+
+def pack_vote(vote: int, required_index: int) -> int:
+    """Return the index field of a ``HARD`` record.
+
+    A release that predates the required index reads the field as a vote for an unknown node, which is safe.
+    """
+    return required_index << _NODE_ID_BITS | vote
+
+
+def unpack_vote(field: int) -> tuple[int, int]:
+    """Return (vote, required index) from the index field of a ``HARD`` record."""
+    required_index, vote = divmod(field, 1 << _NODE_ID_BITS)
+    return vote, required_index
 
 
 def pack_segment_header(number: int, salt: int) -> bytes:

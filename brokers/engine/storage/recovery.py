@@ -245,7 +245,7 @@ def image(catalog: Catalog, state: GroupLog) -> GroupImage:
     if highest > hard.term:
         # The record of that term was lost to damage. Whom the member voted for is not known, and it does not vote
         # before it is repaired.
-        hard = HardState(state.group, highest, 0)
+        hard = hard._replace(term=highest, vote=0)
     return GroupImage(
         state.group, hard, snapshot, first, state.last, terms, state.damaged, tuple(state.configs)
     )

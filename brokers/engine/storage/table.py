@@ -48,7 +48,7 @@ class GroupSummary(NamedTuple):
     cut: int | None
     """Entries of older segments from this index on were replaced."""
     hard: tuple[int, int] | None
-    """The last (term, vote) in this segment."""
+    """The last (term, vote) in this segment, with the vote as ``format.pack_vote`` returns it."""
     snapshot: SnapshotPlace | None
     runs: list[tuple[int, int]]
     """(first, last) of every run of entries, ascending."""

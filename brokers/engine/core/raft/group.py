@@ -65,7 +65,6 @@ class Group:
         "context",
         "damaged",
         "handed",
-        "heard_commit",
         "id",
         "installing",
         "leader",
@@ -76,6 +75,7 @@ class Group:
         "prompt",
         "receiver",
         "repair",
+        "required_index",
         "role",
         "tail",
         "term",
@@ -99,8 +99,9 @@ class Group:
         self.commit = 0
         self.handed = 0
         """Entries up to here were given to the state machine."""
-        self.heard_commit = 0
-        """What leaders have said is committed, whether it is here yet or not."""
+        self.required_index = 0
+        """The highest commit index that a leader has reported. The member does not campaign with a shorter log,
+        and does not vote for one. It is persisted whenever it is beyond the end of the log."""
         self.verified = 0
         """Up to here the log is known to equal that of the leader of ``term``."""
         self.token = 0
@@ -144,13 +145,16 @@ class Group:
         """Adopt a higher ``term``."""
         self.term, self.vote = term, vote
         self.verified = 0  # what we share with the new term's leader is yet to be seen
-        self.context.record(self, HardState(self.id, term, vote))
+        self._save_hard_state()
 
     def note_vote(self, node: int) -> None:
         """Our vote of this term is ``node``'s."""
         # A member that forgot it when it starts again could vote twice, and one term have two leaders.
         self.vote = node
-        self.context.record(self, HardState(self.id, self.term, node))
+        self._save_hard_state()
+
+    def _save_hard_state(self) -> None:
+        self.context.record(self, HardState(self.id, self.term, self.vote, self.required_index))
 
     def follow(self, term: int, leader: int) -> None:
         """Be a follower in ``term``, which is not below ours, of ``leader`` (0: not known, wait and see)."""
@@ -210,7 +214,7 @@ class Group:
         Not while it lacks what it knows to be committed. Others would refuse it, unless it is being filled from the
         log's beginning: then it goes by a membership of old, and may find a former member that does so too.
         """
-        whole = not self.damaged and not self.installing and self.log.last >= self.heard_commit
+        whole = not self.damaged and not self.installing and self.log.last >= self.required_index
         return whole and self.context.me in self.membership.voters
 
     @property
@@ -374,7 +378,7 @@ class Group:
         was away since then still takes it for a voter. So it votes for nobody until a leader has fed it, and then
         for nobody who lacks what that one said is committed.
         """
-        if not (self.log.last or self.membership.voters) or message.last_index < self.heard_commit:
+        if not (self.log.last or self.membership.voters) or message.last_index < self.required_index:
             return False
         return (message.last_term, message.last_index) >= (self.log.last_term, self.log.last)
 
@@ -439,6 +443,10 @@ class Group:
         context = self.context
         node, peer = progress.node, progress.peer
         if not peer.reachable:
+            return
+        if self.commit < self.term_start and node in self.membership.learners:
+            # A learner takes its ``required_index`` from our commit index, which may be too low until an entry of
+            # this term is committed (section 8).
             return
         settings = context.settings
         if progress.feed is Feed.SNAPSHOT:
@@ -671,8 +679,12 @@ class Group:
         Where the entry before them is of another term, our log parts from the leader's earlier. To take them would
         break the rule that logs with one entry in common have all before it in common (5.3).
         """
-        self.heard_commit = max(self.heard_commit, message.commit)
         prev, entries, log = message.prev_index, message.entries, self.log
+        if message.commit > self.required_index:
+            self.required_index = message.commit
+            if message.commit > log.last:
+                # Written before the entries: after a restart, a partly filled log must not pass for a complete one.
+                self._save_hard_state()
         end = prev + len(entries)
         if self.bare or (prev > self.commit and log.term(prev) != message.prev_term):
             self._reject(node, message)
@@ -1011,9 +1023,17 @@ class Group:
         self.context.record(self, entry)
         self.configs.append((entry.index, alone))
         self.on_repaired()  # nobody is left who could complete it
-        self.heard_commit = 0
+        self.accept_loss()
         self.adopt_membership()
         self.await_leader()
+
+    def accept_loss(self) -> None:
+        """Stop waiting for committed entries that this log lacks, because no remaining member may have them."""
+        if self.required_index:
+            self.required_index = 0
+            self._save_hard_state()
+            if not self.leader:
+                self.await_leader()
 
     def adopt_membership(self) -> None:
         """The newest membership in the log is in force, committed or not: its own majorities commit it."""
@@ -1121,6 +1141,9 @@ class Group:
             self.follow(self.term, 0)
         elif not self.leader:
             self.await_leader()
+        else:
+            # The repair starts with an append, and an idle leader sends none. It answers a pre-vote with one.
+            self.context.send(self.leader, PreVote(self.id, self.term + 1, self.log.last, self.log.last_term))
 
     def _check_repair(self) -> None:
         """Is all here again that we may have acknowledged before the damage?
@@ -1156,7 +1179,7 @@ class Group:
         sequence of our records can have left.
         """
         group = cls(image.group, context, bootstrap)
-        group.term, group.vote = image.hard.term, image.hard.vote
+        _, group.term, group.vote, group.required_index = image.hard
         snapshot = image.snapshot
         damaged = image.damaged
         if snapshot is not None:
@@ -1290,6 +1313,7 @@ class Group:
             self.damaged,
             self.configs[-1][0] > self.commit,
             self.log.last_term,
+            self.required_index,
         )
 
     def require_leader(self) -> None:

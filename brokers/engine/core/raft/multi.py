@@ -140,6 +140,11 @@ class Multi:
         self._context.now = now
         self._groups[group].force_alone(term)
 
+    def accept_loss(self, group: int, now: float) -> None:
+        """See ``Group.accept_loss``."""
+        self._context.now = now
+        self._groups[group].accept_loss()
+
     def transfer(self, group: int, target: int) -> None:
         """Hand the leadership of ``group`` to ``target``; given up after an election timeout.
 
@@ -268,6 +273,7 @@ class Multi:
     def trust(self, group: int) -> None:
         """There is no other node that could repair ``group``: what is left of it counts."""
         self._groups[group].on_repaired()
+        self._groups[group].accept_loss()
 
     def persisted(self, token: int, now: float) -> None:
         """The records of ``token`` and of all tokens before it are durable. Token 0 means nothing."""

@@ -35,6 +35,8 @@ class HardState(NamedTuple):
     group: int
     term: int
     vote: int
+    required_index: int = 0
+    """How far the member has to catch up before it campaigns; see ``Group.required_index``."""
 
 
 class Snapshot(NamedTuple):

@@ -193,6 +193,8 @@ class Status:
     damaged: bool
     changing: bool
     last_term: int = 0
+    required_index: int = 0
+    """See ``Group.required_index``."""
 
     def without(self, node: int) -> bool:
         """Whether it is decided that ``node`` is no member."""
