@@ -64,7 +64,7 @@ from brokers.engine.node.replies import Replies
 from brokers.engine.node.snapshots import Compaction, Snapshots
 from brokers.engine.node.tls import HANDSHAKE_TIMEOUT, from_environment
 from brokers.engine.storage.errors import LogFull
-from brokers.engine.storage.witness import Position, Witness
+from brokers.engine.storage.witness import Witness
 
 TICK = TICK_S
 CLOCK_BYTES = 8
@@ -116,7 +116,6 @@ class Node:
         folder = config.data_dir(me.name)
         self.witness = Witness(folder.with_name(f"{me.name}.synced"))
         self.clock = SteadyClock(self.witness)
-        _, synced_before = self.witness.read(me.id)  # once it is open, the log notes there what it syncs
         self.replication = Replication(
             me.id,
             self.boot,
@@ -125,7 +124,7 @@ class Node:
             self.witness,
             wake=self.wake,
             on_failure=self._on_log_failure,
-            alone=len(config.nodes) == 1,
+            peer_ids=[node.id for node in config.nodes if node.id != me.id],
         )
         self.peers = Peers(
             me,
@@ -134,10 +133,10 @@ class Node:
             config.secret(),
             self.witness,
             self.clock,
-            lambda: self.replication.log.synced,
+            self.replication.reportable_position,
             lambda: self.service.metadata.state.format,
             self.links,
-            on_known=self.replication.known,
+            on_known=self.replication.check_peer_record,
             on_up=self._on_peer_up,
             on_down=self._on_peer_down,
             on_frame=self._on_frame,
@@ -176,11 +175,11 @@ class Node:
         self.calls = Calls(self)
         self.machines = Machines(self)
         self.lost_nodes = LostNodes(self)
-        self._recover(synced_before)
+        self._recover()
 
     # -- start and end --------------------------------------------------------------------------------
 
-    def _recover(self, synced_before: Position) -> None:
+    def _recover(self) -> None:
         images = {image.group: image for image in self.replication.images}
         image = images.pop(METADATA_GROUP, None) or self._new_image(METADATA_GROUP)
         snapshot = self.replication.add_group(image, founders(self))
@@ -197,7 +196,7 @@ class Node:
             self.queues.add_replica(group, QueueState())
             if snapshot is not None:
                 self.queues.on_installed(snapshot)
-        self.replication.known(synced_before)
+        self.replication.check_own_record()
         self.memberships.look_ahead()
         for info in self.service.metadata.state.queues():
             with self.queues.fences.guard(info.group):

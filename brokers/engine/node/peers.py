@@ -221,8 +221,8 @@ def _newest(hello: dict[str, Any]) -> Any:
 class Peers:
     """All links of a node. The callbacks are given by the node and run in its loop.
 
-    ``synced()``: how far this node's log is on disk. ``format_()``: that of the cluster. ``on_known(position)``: a
-    peer knows the log up to there, from a process before this one. ``on_frame(node, channel, frame, rest)``: see
+    ``synced()``: how far this node's log is on disk. ``format_()``: that of the cluster. ``on_known(node, boot,
+    position)``: a connecting peer's record of this node's log. ``on_frame(node, channel, frame, rest)``: see
     ``Inbox.frames``.
     """
 
@@ -238,7 +238,7 @@ class Peers:
         format_: Callable[[], int],
         tls: machine.Links | None = None,
         *,
-        on_known: Callable[[Position], None],
+        on_known: Callable[[int, int, Position], None],
         on_up: Callable[[int, int], None],
         on_down: Callable[[int], None],
         on_frame: Callable[[int, int, bytes, bytes], None],
@@ -295,22 +295,23 @@ class Peers:
             "format": self._format(),
             "newest": FORMAT,
             "time": [self._clock.now(), self._clock.in_use],
-            "synced": self._synced(),
+            "synced": self._synced(),  # read by earlier releases only
             "logs": {str(node): [boot, *position] for node, boot, position in known if boot},
         }
 
     def learn(self, hello: dict[str, Any]) -> None:
-        """What a peer says of the time, its log, and ours."""
+        """Process a peer's time and its record of our log.
+
+        Our record of the peer's log stays until its first heartbeat, which shows that the peer has checked it.
+        """
         self._clock.meet(*hello["time"])
-        segment, size = hello["synced"]
-        self.note(int(hello["id"]), int(hello["boot"]), (segment, size))
         boot, segment, size = hello["logs"].get(str(self._me.id), (self._boot, *NOTHING))
-        if boot != self._boot:
-            self._on_known((segment, size))
+        self._on_known(int(hello["id"]), boot, (segment, size))
 
     def note(self, node: int, boot: int, position: Position) -> None:
         """The process ``boot`` of ``node`` has its log on disk up to ``position``."""
-        self._witness.note(node, boot, position)
+        if position != NOTHING:
+            self._witness.note(node, boot, position)
 
     def check(self, hello: dict[str, Any], expected: int | None, shown: str = "") -> str:
         """Why a peer that knows the secret, and whose machine has ``shown`` this certificate, is still not let in;
@@ -451,6 +452,7 @@ class Peers:
             )
         else:
             _log.info("linked with node %s", link.node)
+        self._send_heartbeat(link)
         self._on_up(link.node, boot)
 
     def lost(self, link: PeerLink) -> None:
@@ -505,9 +507,12 @@ class Peers:
             elif link.newest < self._format():  # it was let in before this node knew
                 link.fail(LEFT_BEHIND)
             elif not self._ticks % ALIVE_TICKS:
-                link.outbox.put(ALIVE, (_position.pack(*self._synced()),))
+                self._send_heartbeat(link)
                 link.outbox.narrow()
-                self._dirty.add(link)
+
+    def _send_heartbeat(self, link: PeerLink) -> None:
+        link.outbox.put(ALIVE, (_position.pack(*self._synced()),))
+        self._dirty.add(link)
 
     def flush(self) -> None:
         """Write everything queued in this turn."""

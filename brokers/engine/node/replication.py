@@ -6,13 +6,22 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import islice
 from math import inf
 from pathlib import Path
 from typing import Protocol
 
-from brokers.engine.core.raft.messages import FEEDING, Message, decode, encode
+from brokers.engine.core.raft.messages import (
+    FEEDING,
+    Message,
+    PreVote,
+    PreVoteResponse,
+    TimeoutNow,
+    Vote,
+    decode,
+    encode,
+)
 from brokers.engine.core.raft.multi import Multi
 from brokers.engine.core.raft.records import Entry, GroupImage, Snapshot
 from brokers.engine.core.raft.types import Membership, Role, RoleChange, Settings
@@ -21,7 +30,7 @@ from brokers.engine.node.peers import RAFT, Peers
 from brokers.engine.storage.catalog import LogSettings
 from brokers.engine.storage.disk import Disk
 from brokers.engine.storage.log import Log
-from brokers.engine.storage.witness import Position, Witness
+from brokers.engine.storage.witness import NOTHING, Position, Witness
 
 APPLY_BYTES = 64 << 10
 """Bytes of entries that are read at once for applying."""
@@ -29,7 +38,11 @@ MAX_EARLY = 256
 """Groups whose first messages are kept until this node has applied their creation."""
 RELEASED = 32
 """Groups looked at in one call of ``Replication.release``."""
+PEER_GRACE_TICKS = 25
+"""Ticks (half a second) for which a starting node abstains from elections unless all peers have connected. The
+first peer to connect may not know that this node's log is outdated, while another running peer does."""
 
+_ELECTION_MESSAGES = (PreVote, PreVoteResponse, Vote, TimeoutNow)
 _log = logging.getLogger(__name__)
 
 
@@ -46,7 +59,7 @@ class StateMachines(Protocol):
 class Replication:
     """The log and the consensus groups of a node.
 
-    ``wake`` asks for a turn of the node's loop; ``alone``: the cluster has no other node.
+    ``wake`` asks for a turn of the node's loop; ``peer_ids`` are the other nodes of the cluster.
     """
 
     def __init__(
@@ -59,15 +72,21 @@ class Replication:
         *,
         wake: Callable[[], None],
         on_failure: Callable[[Exception], None],
-        alone: bool = False,
+        peer_ids: Collection[int],
     ) -> None:
         self._loop = loop
         self._me = me
         self._boot = boot
         self._witness = witness
-        self._alone = alone
+        self._alone = not peer_ids
+        self._awaited_peers = set(peer_ids)
+        self._ticks = 0
         self._wake = wake
         self._on_failure = on_failure
+        self._previous_sync = witness.read(me)
+        self._is_outdated = False
+        self._unrecorded_losses = 0
+        """Detections of an outdated log that are not durable yet."""
         self.log, self.images = Log.open(
             folder,
             settings=LogSettings(),
@@ -80,7 +99,6 @@ class Replication:
         )
         """The log may have lost whole groups, and the topology that names them is not repaired yet: replicas that
         seem to be new may have voted and acknowledged entries."""
-        self._outlived = self.incomplete
         # Clients wait for topology changes on every node: see ``core.lease``.
         settings = Settings(eager=frozenset({METADATA_GROUP}))
         self.multi = Multi(me, boot, self.log, random.Random(), settings)  # noqa: S311  # time-outs only
@@ -99,7 +117,9 @@ class Replication:
         """What peers said of groups that this node is about to learn of."""
 
     def _synced_in_thread(self, token: int) -> None:
-        self._witness.note(self._me, self._boot, self.log.synced)  # before anybody is told
+        if (position := self.reportable_position()) != NOTHING:
+            # Before any peer is notified. The boot is 0: see ``check_own_record``.
+            self._witness.note(self._me, 0, position)
         self._loop.call_soon_threadsafe(self._on_synced, token)
 
     def _failed_in_thread(self, error: Exception) -> None:
@@ -175,22 +195,66 @@ class Replication:
         self._followed.pop(group, None)
         self.multi.remove_group(group)
 
-    def known(self, position: Position) -> None:
-        """This node's log was on disk up to ``position`` before this process began."""
-        if position <= self.log.began or self._outlived or self._alone:
+    def reportable_position(self) -> Position:
+        """Return how far the log is on disk, or ``NOTHING`` while it is outdated and does not record that yet.
+
+        A reported position replaces the evidence that the log is outdated, and a crash would then lose both.
+        """
+        return NOTHING if self._unrecorded_losses else self.log.synced
+
+    def check_own_record(self) -> None:
+        """Compare the log with this node's own record of it. Call this once the recovered groups are added."""
+        boot, position = self._previous_sync
+        if position > self.log.began:
+            self._distrust(boot, position)
+        elif boot:  # only releases without a lineage write their boot here
+            self.log.lineage.add_previous(boot)
+
+    def check_peer_record(self, peer: int, boot: int, position: Position) -> None:
+        """Compare the log with the record of a connecting peer: our process ``boot`` had synced ``position``."""
+        try:
+            self.log.lineage.add_running(self._boot)
+        except OSError as error:
+            self._on_failure(error)
+            raise  # closes the link: the peer must not learn of a process that the lineage lacks
+        if not self.log.lineage.contains(boot, position):
+            self._distrust(boot, position)
+        self._awaited_peers.discard(peer)
+
+    def _distrust(self, boot: int, position: Position) -> None:
+        """Stop voting until the replicas are repaired: the log lacks writes of the earlier process ``boot``."""
+        if self._alone:
             return
-        self._outlived = self.incomplete = True
-        _log.error(
-            "this node's log is not the newest: it ends at %s, and was known up to %s. Its replicas neither vote"
-            " nor lead until their leaders have completed them",
-            *(self.log.began, position),
-        )
-        self.multi.distrust()
-        self.log.mark_damaged(self.multi.groups)
+        groups: tuple[int, ...] = ()
+        if not self._is_outdated:  # one repair covers the writes of all earlier processes
+            self._is_outdated = self.incomplete = True
+            _log.error(
+                "this node's log is not the newest: it lacks data that an earlier process had synced up to %s."
+                " Its replicas neither vote nor lead until their leaders have repaired them",
+                position,
+            )
+            self.multi.distrust()
+            groups = self.multi.groups
+        self._unrecorded_losses += 1
+
+        def on_durable() -> None:
+            self._loop.call_soon_threadsafe(self._on_loss_recorded, boot)
+
+        self.log.mark_damaged(groups, on_durable)
+
+    def _on_loss_recorded(self, boot: int) -> None:
+        try:
+            if boot:
+                self.log.lineage.supersede(boot)
+        except OSError as error:
+            self._on_failure(error)
+        self._unrecorded_losses -= 1
 
     def receive(self, peer: int, frame: bytes, rest: bytes) -> None:
         """A consensus message from a peer. Raises ``ValueError`` when it is malformed."""
         message = decode(frame, rest)
+        if self._awaited_peers and isinstance(message, _ELECTION_MESSAGES):
+            return  # see ``PEER_GRACE_TICKS``; the candidate tries again
         group = getattr(message, "group", 0)
         if group > self._highest:
             if len(self._early) < MAX_EARLY:
@@ -200,6 +264,9 @@ class Replication:
 
     def tick(self, now: float) -> None:
         """Time passes: elections, heartbeats."""
+        self._ticks += 1
+        if self._ticks == PEER_GRACE_TICKS:
+            self._awaited_peers.clear()
         self.multi.tick(now)
         for group in list(self._followed):
             self._decide(group, *self._followed.pop(group))

@@ -19,6 +19,7 @@ from brokers.engine.storage.compact import Compactor
 from brokers.engine.storage.disk import NO_ROOM, Disk
 from brokers.engine.storage.errors import FolderInUse, LogFull
 from brokers.engine.storage.groups import GroupLog
+from brokers.engine.storage.lineage import Lineage
 from brokers.engine.storage.losses import Damage
 from brokers.engine.storage.reading import read_entries, read_snapshot
 from brokers.engine.storage.reclaim import Reclaimer
@@ -68,6 +69,7 @@ class Log:
     """Where the log ended when it was opened."""
     segment_bytes: int
     """Of a full segment."""
+    lineage: Lineage
 
     @classmethod
     def open(
@@ -97,6 +99,7 @@ class Log:
             reserve = Reserve(folder, disk, settings.segment_bytes if settings.preallocate else 0)
             catalog = Catalog(folder, settings)
             found = recover(folder, catalog, disk, reserve)
+            lineage = Lineage(folder, disk, found.end)  # before the writer extends the log
             writer = Writer(folder, catalog, disk, reserve, settings, found, on_synced, on_failure)
         except BaseException as error:
             os.close(lock)
@@ -104,7 +107,17 @@ class Log:
                 raise LogFull(folder, error) from error
             raise
         compactor = Compactor(folder, catalog, writer, disk, settings.segment_bytes)
-        log = cls(folder, lock, catalog, writer, compactor, found.damages, found.end, settings.segment_bytes)
+        log = cls(
+            folder,
+            lock,
+            catalog,
+            writer,
+            compactor,
+            found.damages,
+            found.end,
+            settings.segment_bytes,
+            lineage,
+        )
         images = [image(catalog, state) for state in list(catalog.groups.values())]
         with catalog.lock:
             news: list[Item] = [small(fmt.VOID, group, index) for group, index in found.gaps]
@@ -197,8 +210,11 @@ class Log:
         """How far the log is on disk."""
         return self._writer.synced
 
-    def mark_damaged(self, groups: Iterable[int]) -> None:
-        """These groups may lack their last entries, which their images are to say until ``mark_repaired``."""
+    def mark_damaged(self, groups: Iterable[int], on_durable: Callable[[], None] | None = None) -> None:
+        """Record that these groups may lack their last entries. Their images report it until ``mark_repaired``.
+
+        The writer thread calls ``on_durable`` when all of the groups are marked on disk.
+        """
         with self._catalog.lock:
             self._writer.check()
             news: list[Item] = []
@@ -207,8 +223,8 @@ class Log:
                 if state.damaged is None:
                     state.damaged, state.hurt = state.last + 1, True
                     news.append(small(fmt.HURT, group, state.damaged))
-            if news:
-                self._writer.push(Call(news, sum(map(item_size, news)), None, time.monotonic()))
+            if news or on_durable is not None:
+                self._writer.push(Call(news, sum(map(item_size, news)), None, time.monotonic(), on_durable))
 
     def mark_repaired(self, group: int) -> None:
         """The group was repaired from its peers: older losses no longer matter.

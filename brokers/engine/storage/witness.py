@@ -2,8 +2,8 @@
 
 A log that was lost, replaced by an older copy or cut short cannot say so itself, and its node would vote as if
 it had never promised anything. So each node writes down how far its own log is, and how far its peers say that
-theirs are. The time is there too, for the same reason: nothing else can tell a node that its clock was set while it
-was away.
+theirs are (``lineage`` compares these records with a log). The time is there too, for the same reason: nothing else
+can tell a node that its clock was set while it was away.
 
 The file is never synced. After a power cut it may be behind the logs, or empty: then it proves less, and never
 anything wrong.

@@ -21,7 +21,7 @@ def bug(plant: Callable[[], None]) -> Callable[[], None]:
 def a_lost_disk_votes() -> None:
     from brokers.engine.node.replication import Replication
 
-    put(Replication, {"known": lambda replication, position: None})
+    put(Replication, {"_distrust": lambda replication, boot, position: None})
 
 
 @bug

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from tests.sim.system.world import World
 
 OLDER = (
-    "this node's log is not the newest: it ends at %s, and was known up to %s. Its replicas neither vote nor lead"
-    " until their leaders have completed them"
+    "this node's log is not the newest: it lacks data that an earlier process had synced up to %s."
+    " Its replicas neither vote nor lead until their leaders have repaired them"
 )
 """What a node says that has lost its disk."""
 SHORT = "%s alarm: %d bytes used (limit %d), %d bytes of disk free (limit %d)"

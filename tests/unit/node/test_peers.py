@@ -38,7 +38,7 @@ class End:
             SteadyClock(witness),
             lambda: (1, 0),
             lambda: self.format,
-            on_known=lambda position: None,
+            on_known=lambda node, boot, position: None,
             on_up=lambda node, boot: self.linked.set(),
             on_down=lambda node: self.linked.clear(),
             on_frame=self._on_frame,

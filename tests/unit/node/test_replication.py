@@ -23,6 +23,7 @@ def replication(tmp_path: Path) -> Iterator[Replication]:
     witness = Witness(tmp_path / "synced")
     replication = Replication(
         *(1, 1, tmp_path / "log", loop, witness),
+        peer_ids=[2, 3],
         wake=lambda: None,
         on_failure=lambda error: pytest.fail(repr(error)),
     )

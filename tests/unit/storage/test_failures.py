@@ -167,10 +167,10 @@ def test_a_real_limit_on_file_size(tmp_path):
     code = f"""
 import resource, sys, threading
 from pathlib import Path
-resource.setrlimit(resource.RLIMIT_FSIZE, (20000, resource.RLIM_INFINITY))
 from tests.unit.storage.opened import Opened, entry
 from brokers.engine.storage.catalog import LogSettings
 log = Opened(Path({str(tmp_path / "log")!r}), LogSettings(preallocate=False, retry_after=0.01))
+resource.setrlimit(resource.RLIMIT_FSIZE, (20000, resource.RLIM_INFINITY))
 log.write(entry(1, 1, size=8000))
 log.append(entry(1, 2, size=16000))
 log.until(lambda: log.failures != [])

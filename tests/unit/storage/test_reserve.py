@@ -12,6 +12,7 @@ import pytest
 
 from brokers.engine.core.raft.records import Snapshot
 from brokers.engine.storage.errors import LogFull
+from brokers.engine.storage.lineage import FILE_BYTES
 from tests.unit.storage.opened import SMALL, Opened, QuickDisk, entry
 
 SETTINGS = replace(SMALL, segment_bytes=1 << 18)
@@ -152,4 +153,4 @@ def test_a_segment_that_is_read_is_not_written_over(reopen: Callable[..., Opened
 def test_a_new_log_needs_some_room(reopen: Callable[..., Opened]) -> None:
     with pytest.raises(LogFull, match="free disk space"):
         reopen(SETTINGS, SmallDisk(0))
-    reopen(SETTINGS, SmallDisk(SETTINGS.segment_bytes)).write(entry(1, 1))
+    reopen(SETTINGS, SmallDisk(SETTINGS.segment_bytes + FILE_BYTES)).write(entry(1, 1))
