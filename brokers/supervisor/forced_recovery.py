@@ -1,5 +1,7 @@
 """``mqconsole cluster recover``: recover from the remaining replicas after the permanent loss of a majority.
 
+Without lost nodes, it recovers a cluster in which too many logs are outdated or damaged to elect leaders.
+
 It needs no console, no database and no leader. Each step may be done twice, so what was cut short is run again.
 
 1. All nodes that are left say what they have. The report says what may be missing; nothing has changed yet.
@@ -116,25 +118,29 @@ class ForcedRecovery:
         topology = self._topology(answers)
         lost = await self._check(answers, topology["nodes"])
         # Of one that was cut short the first report holds: what has been forced since looks whole by now.
-        begun = [one for one in recoveries(self._config.home) if one["lost"] == self._lost]
+        # A recovery without lost nodes can be needed repeatedly, so an earlier report does not identify it.
+        begun = [one for one in recoveries(self._config.home) if self._lost and one["lost"] == self._lost]
         missing = begun[0]["missing"] if begun else list(self._missing(answers, topology["queues"]))
         report = begun[0] if begun else new_report(self._config, lost=self._lost, missing=missing)
+        if not missing and not lost:
+            raise NotRecovered("the topology and all queues have a majority, so there is nothing to recover")
         if not missing:
             raise NotRecovered(
                 "the topology and all queues have a majority without these nodes, so nothing has to be given "
                 "up: remove them on the page Nodes"
             )
-        self._say(f"Lost for good: {', '.join(lost)}. Left: {', '.join(self._left.values())}.\n")
+        self._say(f"Lost for good: {', '.join(lost) or 'no node'}. Left: {', '.join(self._left.values())}.\n")
         self._say("\n".join(f"  {line}" for line in missing))
         self._say(
             "\nWhat was acknowledged from those times on may be delivered again, and what other queues\n"
             "passed on to these since (dead letters, delayed messages) may be missing.\n"
             "Queues with a majority lose nothing.\n"
-            "The lost nodes must never run again: together they would serve programs as a second cluster.\n"
         )
+        if lost:
+            self._say("The lost nodes must never run again: together they would form a second cluster.\n")
         if any(one.damaged for group in by_group(answers.values()).values() for one in group):
             self._say(
-                "A log is damaged, and what can't be read of it is dropped: keep a copy of MQ_HOME/cluster.\n"
+                "A log is damaged or outdated. Unreadable data is dropped: keep a copy of MQ_HOME/cluster.\n"
             )
         if not confirmed:
             self._say("Nothing was changed. To do it, which ends all connections, run this again with --yes.")
@@ -147,7 +153,8 @@ class ForcedRecovery:
         self._say(
             f"Recovered. The report is in {ClusterConfig.reports(self._config.home, RECOVERIES)}, and goes into "
             "the audit.\n"
-            "Next: add machines or nodes, spread replicas (page Nodes), make a backup, begin a new archive."
+            f"Next: {'add machines or nodes, spread replicas (page Nodes), ' if lost else ''}"
+            "make a backup, begin a new archive."
         )
 
     # -- what is left ---------------------------------------------------------------------------------
@@ -161,7 +168,12 @@ class ForcedRecovery:
                 )
         for name, stamps in (await self._until("read its log", method="verify_log")).items():
             self._last_message |= {(name, group): stamp for group, stamp in stamps}
-        return await self._until("answer")
+        if self._lost:
+            return await self._until("answer")
+        # A node learns from its peers that its log is outdated.
+        return await self._until(
+            "connect to all other nodes", lambda name, answer: len(answer["linked"]) == len(self._left) - 1
+        )
 
     def _topology(self, answers: Answers) -> Mapping[str, Any]:
         """The answer of the node that knows most of it."""
@@ -219,13 +231,15 @@ class ForcedRecovery:
         return f"goes on from {self._source(best)}: {missing} ({sure})"
 
     def _source(self, best: Survivor) -> str:
-        return self._left[best.node] + (", up to where its log is damaged" if best.damaged else "")
+        return self._left[best.node] + (", whose log is outdated or damaged" if best.damaged else "")
 
     # -- the changes ----------------------------------------------------------------------------------
 
     async def _shut_out(self, before: Answers, lost: Mapping[str, int], report: Mapping[str, Any]) -> None:
         for name in self._left.values():
             await self._call(name, "shut_out", lost=lost, report=report)
+            if not lost:  # older releases cannot keep all nodes: reject them before any log changes
+                await self._call(name, "accept_loss", groups=[])
         for name in self._left.values():
             await self._call(name, "shutdown")
         await self._until("start again", lambda name, answer: answer["boot"] != before[name]["boot"])
@@ -233,23 +247,31 @@ class ForcedRecovery:
     async def _force(self) -> None:
         await self._force_alone([METADATA_GROUP])
         answers = await self._until("learn the topology", lambda name, answer: answer["current"])
-        await self._call(self.here[0], "give_up_nodes", next_group=max(by_group(answers.values())) + 1)
+        await self._call(
+            self.here[0],
+            "give_up_nodes",
+            next_group=max(by_group(answers.values())) + 1,
+            keep_nodes=not self._lost,
+        )
         await self._force_alone([group for group, _, _ in self._topology(answers)["queues"]])
 
     async def _force_alone(self, wanted: Sequence[int]) -> None:
         """Those of the groups that have no majority; returns when each has elected its one voter."""
         groups = by_group((await self._until("answer")).values())
+        waiting = [group for group in wanted if not has_majority(groups.get(group, []))]
         forced = {}
-        for group in wanted:
+        for group in waiting:
             survivors = groups.get(group, [])
-            if not has_majority(survivors):
-                node = self._left[most_complete(survivors).node] if survivors else self.here[0]
-                term = forced[node, group] = max((one.term for one in survivors), default=0)
-                await self._call(node, "force_alone", group=group, term=term)
+            node = self._left[most_complete(survivors).node] if survivors else self.here[0]
+            term = forced[node, group] = max((one.term for one in survivors), default=0)
+            await self._call(node, "force_alone", group=group, term=term)
+            for other in survivors:
+                if other.required_index > most_complete(survivors).last:
+                    await self._call(self._left[other.node], "accept_loss", groups=[group])
 
         def elected(name: str, answer: Mapping[str, Any]) -> bool:
             # The next term is that of the forced entry; one after it is begun only once that is on disk.
-            found = map(Survivor._make, answer["survivors"])
+            found = (Survivor(*row) for row in answer["survivors"])
             return all(
                 one.last_term > forced[name, one.group] + 1 for one in found if (name, one.group) in forced
             )

@@ -10,6 +10,7 @@ from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.supervisor.child import Program, python
+from brokers.supervisor.diagnosis import diagnose
 from brokers.supervisor.supervisor import StartFailed, Supervisor, last_lines
 
 QUORUM_TIMEOUT: Final = 60.0
@@ -69,6 +70,8 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
     answer = "no node answered"
     control = ControlClient.from_config(config)
     while patience is None or loop.time() < patience:
+        reasons: list[str] = []
+        is_overdue = loop.time() > deadline
         try:
             snapshot = await asyncio.to_thread(control.call, "snapshot", timeout=2.0)
         except ControlError as error:
@@ -81,18 +84,21 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
                 patience = loop.time() + STRAGGLERS
             states = ", ".join(f"{node['name']} {node['state']}" for node in snapshot["nodes"])
             answer = f"{states}; the leader of the topology is {snapshot['metadata']['leader'] or 'unknown'}"
+            if patience is None and is_overdue:
+                reasons = await asyncio.to_thread(diagnose, control, snapshot)
         if patience is None:
             for child in children:
                 if child.deaths >= STARTING_DEATHS:
                     raise StartFailed(f"{child.program.name} does not stay up:{last_lines(child)}")
-            if loop.time() > deadline and elsewhere:
+            advice = "".join(f"\n{reason}" for reason in reasons)
+            if is_overdue and elsewhere:
                 supervisor.say(
-                    f"waiting for the cluster's other machines: {answer}{last_lines(children[0], 2)}"
+                    f"waiting for the cluster's other machines: {answer}{last_lines(children[0], 2)}{advice}"
                 )
                 deadline += QUORUM_TIMEOUT
-            elif loop.time() > deadline:
+            elif is_overdue:
                 shown = "".join(f"\n  {child.program.name}:{last_lines(child, 5)}" for child in children)
-                raise StartFailed(f"no quorum within {QUORUM_TIMEOUT:g} s ({answer}).{shown}")
+                raise StartFailed(f"no quorum within {QUORUM_TIMEOUT:g} s ({answer}).{shown}{advice}")
         await asyncio.sleep(_PAUSE)
     away = {node["name"] for node in snapshot["nodes"] if not _serves(node)}
     missing = [child for child in children if child.program.name in away]

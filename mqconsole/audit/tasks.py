@@ -29,7 +29,8 @@ def _enter_reports() -> None:
     for report in invitations(settings.MQ_HOME):
         _enter(INVITED, "mqconsole cluster invite", report)
     for report in recoveries(settings.MQ_HOME):
-        _enter(GIVEN_UP, ", ".join(report["lost"]), report, missing=" ".join(report["missing"][:LINES]))
+        subject = ", ".join(report["lost"]) or "mqconsole cluster recover"
+        _enter(GIVEN_UP, subject, report, missing=" ".join(report["missing"][:LINES]))
 
 
 def _enter(kind: str, what: str, report: dict[str, Any], **details: str) -> None:

@@ -49,7 +49,7 @@ class Command:
     def status(self) -> dict[str, Any]:
         """What ``cluster status --json`` prints."""
         done = self("status", "--json")
-        assert done.returncode in (0, 3), done.stderr
+        assert done.returncode in (0, 2, 3), done.stderr
         status: dict[str, Any] = json.loads(done.stdout)
         return status
 

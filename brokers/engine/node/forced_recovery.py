@@ -21,7 +21,7 @@ from brokers.engine.core.raft.records import KIND_DATA
 from brokers.engine.core.raft.types import ChangeRefused, Membership
 from brokers.engine.node.calls import Api
 from brokers.engine.node.metadata_service import METADATA_GROUP
-from brokers.engine.node.params import Params, flag, number, table
+from brokers.engine.node.params import Params, flag, number, numbers, table
 from brokers.engine.storage.errors import DamagedRecord
 
 _log = logging.getLogger(__name__)
@@ -39,14 +39,17 @@ class Survivor(NamedTuple):
     damaged: bool
     complete_until: int
     """It has all messages that were confirmed before this time (ms since 1970); 0: that is known of no time."""
+    required_index: int = 0
+    """It votes only for a log that reaches this index. Earlier releases do not report it."""
 
 
 def by_group(answers: Iterable[Mapping[str, Any]]) -> dict[int, list[Survivor]]:
     """What nodes have said to ``survivors``."""
     groups: dict[int, list[Survivor]] = {}
     for answer in answers:
-        for one in map(Survivor._make, answer["survivors"]):
-            groups.setdefault(one.group, []).append(one)
+        for row in answer["survivors"]:
+            survivor = Survivor(*row)
+            groups.setdefault(survivor.group, []).append(survivor)
     return groups
 
 
@@ -57,9 +60,21 @@ def most_complete(survivors: Collection[Survivor]) -> Survivor:
 
 def has_majority(survivors: Collection[Survivor]) -> bool:
     """Whether a group elects a leader by itself, and so has lost nothing."""
-    voters = most_complete(survivors).voters if survivors else ()
-    voting = [one.node for one in survivors if not one.damaged and (one.last or one.voters)]
-    return 2 * len(set(voting).intersection(voters)) > len(voters)
+    if not survivors:
+        return False
+    voters = most_complete(survivors).voters
+    return 2 * len(voting_nodes(survivors).intersection(voters)) > len(voters)
+
+
+def voting_nodes(survivors: Collection[Survivor]) -> set[int]:
+    """Return the nodes whose replicas would vote for the most complete one of ``survivors``."""
+    return {
+        one.node
+        for one in survivors
+        if not one.damaged
+        and (one.last or one.voters)
+        and one.required_index <= most_complete(survivors).last
+    }
 
 
 class ForcedRecoveryApi(Api):
@@ -117,7 +132,7 @@ class ForcedRecoveryApi(Api):
         until = max((mark.stamp for mark in replica.state.marks), default=0) if replica else 0
         return Survivor(
             *(group, self._node.me.id, status.last_term, status.last, status.term),
-            *(status.membership.voters, status.damaged, until),
+            *(status.membership.voters, status.damaged, until, status.required_index),
         )
 
     async def _logged_metadata(self) -> MetadataState:
@@ -142,7 +157,9 @@ class ForcedRecoveryApi(Api):
         if running := set(self._node.live_nodes()).intersection(lost.values()):
             raise conflict(f"{self._node.node_name(min(running))} runs: it is not lost")
         await asyncio.to_thread(self._write_down, lost, number(report, "at", low=0), report)
-        _log.warning("%s are given up for good, by %.100r", ", ".join(lost), report.get("who"))
+        _log.warning(
+            "forced recovery by %.100r; lost nodes: %s", report.get("who"), ", ".join(lost) or "none"
+        )
         return {}
 
     def _write_down(self, lost: dict[str, int], at: int, report: dict[str, Any]) -> None:
@@ -150,23 +167,37 @@ class ForcedRecoveryApi(Api):
         ClusterConfig.give_up(self._node.config.home, lost)
 
     async def do_give_up_nodes(self, params: Params) -> object:
-        """Have the metadata do without the nodes that were shut out."""
+        """Remove the nodes that were shut out from the metadata, and give the cluster a new id.
+
+        With ``keep_nodes``, no node is lost and only the id changes.
+        """
         node = self._node
+        lost = () if flag(params, "keep_nodes", False) else node.config.lost.values()
         # All that are left have answered ``survivors``, so they know what follows; older versions don't.
         # No further than the format that brought it: an upgrade may be under way.
         await self._commit(commands.raise_format(ZONES_FORMAT))
         return await self._commit(
-            commands.give_up_nodes(
-                node.config.lost.values(), node.me.id, uuid4().hex, number(params, "next_group", low=1)
-            )
+            commands.give_up_nodes(lost, node.me.id, uuid4().hex, number(params, "next_group", low=1))
         )
+
+    def _require_recovery(self) -> None:
+        if not any(ClusterConfig.reports(self._node.config.home, RECOVERIES).glob("*.json")):
+            raise conflict("no forced recovery was started: run mqconsole cluster recover")
+
+    async def do_accept_loss(self, params: Params) -> object:
+        """Stop waiting for lost entries of ``groups``, which resume from a possibly shorter log."""
+        node, multi = self._node, self._node.replication.multi
+        self._require_recovery()
+        for group in filter(multi.has, numbers(params, "groups")):
+            multi.accept_loss(group, node.now())
+        node.wake()
+        return {}
 
     async def do_force_alone(self, params: Params) -> object:
         """This node's replica of ``group`` goes on as its only voter, after ``term``; see ``Group.force_alone``."""
         node, multi = self._node, self._node.replication.multi
         group, term = number(params, "group", low=0), number(params, "term", low=0)
-        if not node.config.lost:
-            raise conflict("no node was given up: run mqconsole cluster recover")
+        self._require_recovery()
         info = self._state.by_group.get(group)
         if info is None and group != METADATA_GROUP:
             return {}  # deleted meanwhile

@@ -16,6 +16,7 @@ from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.shared.installation import format_join_command
 from brokers.supervisor.background import start_in_background, stop_in_background
+from brokers.supervisor.diagnosis import diagnose
 from brokers.supervisor.forced_recovery import NotRecovered, new_report, recover
 from brokers.supervisor.home import HomeError
 from brokers.supervisor.keeper import run_nodes
@@ -23,6 +24,8 @@ from brokers.supervisor.supervisor import StartFailed
 
 NOT_RUNNING = 3
 """The exit code of ``status`` when no node answers (as the LSB has it for services)."""
+NO_MAJORITY = 2
+"""The exit code of ``status`` when nodes answer, but the cluster or a queue waits for a majority."""
 
 
 class Command(BaseCommand):
@@ -38,7 +41,7 @@ class Command(BaseCommand):
             choices=["start", "stop", "status", "run", "invite", "recover"],
             help="start: start in the background and wait for a quorum; stop: stop the background nodes; "
             "status: show nodes and queues; run: run in the foreground; invite: print the command that "
-            "adds another machine; recover: resume after the permanent loss of a majority",
+            "adds another machine; recover: resume after a majority of the nodes or of their data is lost",
         )
         parser.add_argument(
             "--nodes", type=int, help="number of nodes (default: MQ_NODES, or 3 for a new cluster)"
@@ -60,7 +63,7 @@ class Command(BaseCommand):
             nargs="+",
             default=[],
             metavar="NODE",
-            help="recover: nodes whose data is permanently lost",
+            help="recover: nodes whose data is permanently lost (omit if all nodes run)",
         )
         parser.add_argument(
             "--yes",
@@ -79,10 +82,6 @@ class Command(BaseCommand):
                     run_nodes(home, *_layout(options), options["join"], self._say)
                 case "invite":
                     self._invite(home)
-                case "recover" if not options["lost"]:
-                    raise CommandError(
-                        "name the nodes whose disks are gone for good, as in: --lost node2 node3"
-                    )
                 case "recover":
                     recover(home, options["lost"], options["yes"], self._say)
                 case "stop":
@@ -113,17 +112,24 @@ class Command(BaseCommand):
 
     def _status(self, home: Path, as_json: bool) -> None:
         why = None
+        waiting: list[str] = []
         try:
             config = ClusterConfig.load(home)
             try:
-                state = _from_snapshot(ControlClient.from_config(config).call("snapshot"))
+                control = ControlClient.from_config(config)
+                snapshot = control.call("snapshot")
+                state, waiting = _from_snapshot(snapshot), diagnose(control, snapshot)
             except ControlError as error:
                 why, state = error.text, _all_down(config)
         except ConfigError as error:
             why, state = str(error), {"nodes": [], "queues": []}
+        if waiting:
+            state["waiting"] = waiting
         self.stdout.write(json.dumps(state) if as_json else "\n".join(_as_text(state)))
         if why is not None:
             raise CommandError(why, returncode=NOT_RUNNING)
+        if waiting:
+            raise CommandError("waiting for a majority", returncode=NO_MAJORITY)
 
 
 def _layout(options: dict[str, Any]) -> tuple[int | None, int | None, str | None]:
@@ -174,7 +180,6 @@ def _as_text(state: dict[str, Any]) -> list[str]:
             f"queue {queue['name']!r} in {queue['vhost']!r}: {queue['messages']} messages, "
             f"leader {queue['leader'] or 'none'}; {replicas}"
         )
-    away = sum(node["state"] == "down" for node in state["nodes"])
-    if away < len(state["nodes"]) <= 2 * away:
-        lines.append("no majority: bring nodes back; if their disks are gone, see mqconsole cluster recover")
+    if "waiting" in state:
+        lines += ["", *state["waiting"]]
     return [line.rstrip() for line in lines]

@@ -103,10 +103,14 @@ def remove_node(state: MetadataState, command: Command) -> tuple[object, list[Ev
 
 
 def give_up_nodes(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    """Nodes leave for good whatever they hold; again for the same ones changes nothing."""
+    """Nodes leave for good whatever they hold; again for the same ones changes nothing.
+
+    A command without nodes belongs to a forced recovery that keeps all nodes: it changes only the cluster's id.
+    """
     heir, cluster = _node(state, command), text(command, "cluster")
-    lost = sorted(state.nodes.keys() & set(numbers(command, "nodes")) - {heir.id})
-    if not lost:
+    named = set(numbers(command, "nodes"))
+    lost = sorted(state.nodes.keys() & named - {heir.id})
+    if named and not lost:
         return None, []
     state.cluster, state.next_group = cluster, max(state.next_group, number(command, "next_group"))
     events: list[Event] = []
