@@ -6,7 +6,7 @@ import pytest
 
 from brokers.engine.core.raft.messages import AppendEntries
 from brokers.engine.core.raft.multi import empty_image
-from brokers.engine.core.raft.records import HardState
+from brokers.engine.core.raft.records import KIND_NOOP, HardState
 from brokers.engine.core.raft.types import Membership, Settings
 from tests.unit.raft.cluster import Cluster
 
@@ -120,3 +120,54 @@ def test_follower_of_an_idle_leader_is_repaired_after_late_distrust() -> None:
     cluster[2].multi.distrust()
     cluster.run(1)
     assert not cluster[2].multi.status(1).damaged
+
+
+def test_deposed_leader_does_not_commit_with_a_replica_that_rejoined_empty() -> None:
+    """Node 1 is suspended while it leads. It resumes before the current leader has contacted the new replica."""
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster.run(1)
+    suspended = cluster.members.pop(1)
+    cluster.run(3)
+    if not cluster[3].multi.is_leader(1):
+        cluster[2].multi.transfer(1, 3)
+        cluster.settle()
+    change(cluster, Membership((2, 3)))
+    change(cluster, Membership((3,)))
+    cluster[2].multi.remove_group(1)
+    cluster.settle()
+    cluster.restart(2).multi.add_group(empty_image(1), Membership((), (2,)))
+
+    cluster.members[1] = suspended
+    cluster.isolate(3)
+    suspended.multi.propose(1, b"lost")
+    cluster.run(5)
+    assert b"lost" not in suspended.payloads()
+    assert not suspended.multi.is_leader(1)
+
+
+def test_founder_without_entries_replaces_a_failed_follower() -> None:
+    cluster = Cluster()
+    cluster.isolate(2)
+    cluster.elect(1)
+    cluster[1].multi.propose(1, b"first")
+    cluster.run(1)
+    cluster.cut.clear()
+    cluster.isolate(3)
+    cluster.restart(2).multi.add_group(empty_image(1), Membership((1, 2, 3)))
+    cluster.run(5)
+    assert b"first" in cluster[2].payloads()
+
+
+def test_empty_voter_is_filled_without_a_new_term() -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster[1].multi.propose(1, b"first")
+    cluster.run(1)
+    cluster[2].multi.remove_group(1)
+    cluster.settle()
+    cluster.restart(2).multi.add_group(empty_image(1), Membership((), (2,)))
+    cluster.run(2)
+    assert b"first" in cluster[2].payloads()
+    entries = cluster[2].disk.read(1, 1, 100, 1 << 20)
+    assert [entry.index for entry in entries if entry.kind == KIND_NOOP] == [1]

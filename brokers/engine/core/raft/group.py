@@ -404,7 +404,7 @@ class Group:
     def lead(self) -> None:
         """The election is won: open the term."""
         context = self.context
-        self.votes = {}
+        votes, self.votes = self.votes, {}
         self.role = Role.LEADER
         self.leader = context.me
         self.attempts = self.yielded = 0
@@ -415,9 +415,13 @@ class Group:
         for node in self.membership.members:
             if node != context.me:
                 self._feed(node)
+                self.progress[node].has_voted = votes.get(node, False)
         self.report_role()
         # Entries of earlier terms count as committed only once one of this term does, see ``count``.
         self.term_start = self.append(KIND_NOOP, b"")
+        for node in self.membership.learners:
+            # A learner takes its ``required_index`` from our commit index, which may be too low until then (8).
+            self.progress[node].held_until = self.term_start
         context.timers.set(self.id, Timer.QUORUM, context.now + context.settings.election_timeout)
 
     # -- Replication: the leader (5.3) ---------------------------------------------------------------
@@ -442,11 +446,7 @@ class Group:
         """
         context = self.context
         node, peer = progress.node, progress.peer
-        if not peer.reachable:
-            return
-        if self.commit < self.term_start and node in self.membership.learners:
-            # A learner takes its ``required_index`` from our commit index, which may be too low until an entry of
-            # this term is committed (section 8).
+        if not peer.reachable or self.commit < progress.held_until:
             return
         settings = context.settings
         if progress.feed is Feed.SNAPSHOT:
@@ -599,7 +599,22 @@ class Group:
             return
         index = self.log.possible_match(message.hint_index, message.hint_term)[0]
         progress.probe(min(max(index, message.commit) + 1, message.match_index))
+        if not message.hint_index and not progress.has_voted and progress.node in self.membership.voters:
+            self._confirm_leadership_without(progress)
         self.context.touch(self)
+
+    def _confirm_leadership_without(self, progress: Progress) -> None:
+        """Commit an entry with the other voters before replicating to a voter whose log is empty.
+
+        A later leader may have removed this voter and added it again. It has then forgotten that leader's term, and
+        would help a deposed leader to commit. If the other voters are unreachable, we step down. The empty replica
+        votes in the next election only if it has never left the group.
+        """
+        context = self.context
+        # The entry repeats the membership. A no-op would not do: state machines take it for the start of a term.
+        progress.held_until = self.append(KIND_CONFIG, self.membership.encode())
+        self.configs.append((progress.held_until, self.membership))
+        context.timers.set(self.id, Timer.QUORUM, context.now + context.settings.election_timeout)
 
     def retry(self, progress: Progress) -> None:
         """Nothing was heard of ``progress.node`` for long although an answer is due: ask how far it is.
@@ -666,7 +681,9 @@ class Group:
         since = context.now - context.silence
         live = 0
         for node in self.membership.voters:
-            if node == context.me or context.peer(node).answered_at >= since:
+            if node == context.me or (
+                context.peer(node).answered_at >= since and self.commit >= self.progress[node].held_until
+            ):
                 live += 1
         if live < self.membership.quorum:
             self.follow(self.term, 0)

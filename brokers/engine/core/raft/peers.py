@@ -146,6 +146,10 @@ class Progress:
     inflight_bytes: int = 0
     """Of these, or of the snapshot."""
     sender: SnapshotSender | None = None
+    has_voted: bool = False
+    """This process of the follower voted for the leader in this term."""
+    held_until: int = 0
+    """The leader sends the follower nothing until this index is committed."""
 
     def __post_init__(self) -> None:
         self.node = self.peer.node
@@ -173,6 +177,7 @@ class Progress:
         self.match = 0
         self.commit = 0
         self.told = -1
+        self.has_voted = False
         self.probe(next_index)
 
     def replicate(self) -> None:
