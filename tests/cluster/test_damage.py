@@ -160,14 +160,14 @@ def test_a_segment_of_which_nothing_is_left(make_cluster: Callable[..., Cluster]
     drain(cluster, traffic)
 
 
-@pytest.mark.parametrize("disk", ["empty", "older copy"])
+@pytest.mark.parametrize("disk", ["empty", "older copy", "older copy, started alone"])
 def test_a_node_without_its_disk_elects_nobody(make_cluster: Callable[..., Cluster], disk: str) -> None:
     """node2 confirmed what node3 has not; then its disk is another one, and node1 is late."""
     cluster = make_cluster().start()
     RawClient(cluster.node("node1").amqp).declare(QUEUE)
     cluster.wait_until_caught_up(QUEUE)
     data = cluster.config.data_dir("node2")
-    if disk == "older copy":
+    if disk != "empty":
         cluster.terminate("node2")
         shutil.copytree(data, data.with_name("copy"))
         cluster.start_node("node2")
@@ -181,10 +181,14 @@ def test_a_node_without_its_disk_elects_nobody(make_cluster: Callable[..., Clust
     for name in ("node1", "node2"):
         cluster.kill(name)
     shutil.rmtree(data)
-    if disk == "older copy":
+    if disk != "empty":
         data.with_name("copy").rename(data)
-    else:
+    if disk != "older copy":
         data.with_name("node2.synced").unlink()
+    for _ in range(3 if disk.endswith("alone") else 0):
+        cluster.start_node("node2")
+        cluster.wait_until_ready(lambda: cluster.control.call("ping", node="node2"), "node2 answers")
+        cluster.terminate("node2")
     for name in ("node2", "node3"):
         cluster.start_node(name)
     cluster.wait_for(lambda: "not the newest" in cluster.log_path("node2").read_text(), "node2 is told")
