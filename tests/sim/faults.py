@@ -259,7 +259,7 @@ class Faults:
             target = Membership.of(tuple(voters), (*learners, new))
         elif new in learners:
             follower = next((f for f in status.followers if f.node == new), None)
-            if follower is None or follower.lag > 5:
+            if follower is None or not follower.match or follower.lag > 5:  # as in ``next_membership``
                 return False
             target = Membership.of((*voters, new), tuple(learners - {new}))
         else:
