@@ -14,6 +14,11 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.sim.system.history.checker import Property
+from tests.sim.system.loop import Loop
+from tests.sim.system.machine import take_over
+from tests.sim.system.network import Network
+
 ADDR_NO_RANDOMIZE = 0x0040000
 PROGRAM = (sys.executable, "-m", "tests.sim.system")
 MEMORY = Path("/dev/shm")  # noqa: S108  # a folder of our own is made there
@@ -28,7 +33,16 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=20, help="virtual seconds with faults")
     parser.add_argument("--log", action="store_true", help="print what the nodes log")
     parser.add_argument("--bug", default="", help="plant one of bugs.py, and stop when it is noticed")
+    parser.add_argument("--workload", choices=("traffic", "history"), default="traffic")
+    history = parser.add_argument_group("options of the history workload (see docs/testing.md)")
+    history.add_argument("--nodes", type=int, choices=(3, 5), help="default: chosen by the seed")
+    history.add_argument("--scenario", help="the fault scenario; default: chosen by the seed")
+    history.add_argument("--only", choices=list(Property), help="report only this property")
+    history.add_argument("--jobs", type=int, default=1, help="number of seeds to run in parallel")
+    history.add_argument("--print-history", action="store_true", help="print the complete history")
     options = parser.parse_args()
+    if options.workload == "history":
+        return check_histories(parser, options)
     if options.seeds == 1:
         return live(options.seed, options.seconds, options.log, options.bug)
     started = time.monotonic()
@@ -43,13 +57,8 @@ def main() -> int:
     return bool(failed)
 
 
-def live(seed: int, seconds: float, log: bool, bug: str) -> int:
-    """One life; 0 when all promises held."""
-    has_room = MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 1 << 30
-    from tests.sim.system.loop import Loop
-    from tests.sim.system.machine import take_over
-    from tests.sim.system.network import Network
-
+def simulate_machine(seed: int, log: bool, bug: str) -> tuple[Loop, Network, random.Random]:
+    """Replace time, randomness, threads and disks in this process. Call this before importing the engine."""
     rng = random.Random(seed)
     network = Network(rng)
     loop = network.loop = Loop(network)
@@ -62,12 +71,41 @@ def live(seed: int, seconds: float, log: bool, bug: str) -> int:
         logging.getLogger("brokers").propagate = False
 
     from tests.sim.system.bugs import BUGS
-    from tests.sim.system.world import World
 
     if bug:
         BUGS[bug]()
+    return loop, network, rng
 
-    with tempfile.TemporaryDirectory(dir=MEMORY if has_room else None) as home:
+
+def find_disk_folder() -> Path | None:
+    """Return the folder for simulated disks, or None for the default temporary folder."""
+    return MEMORY if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 1 << 30 else None
+
+
+def check_histories(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
+    """Run the history workload and return the exit status."""
+    loop, network, rng = simulate_machine(options.seed, options.log, options.bug)
+
+    from tests.sim.system.history.nemesis import SCENARIOS
+    from tests.sim.system.history.runner import Options, run_seeds
+
+    if options.scenario is not None:
+        if options.scenario not in SCENARIOS:
+            parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(SCENARIOS)}")
+        if options.nodes == 3 and SCENARIOS[options.scenario].needs_five_nodes:
+            parser.error(f"scenario {options.scenario!r} needs five nodes; leave out --nodes")
+    seeds = range(options.seed, options.seed + options.seeds)
+    settings = Options(options.nodes, options.scenario, options.only, options.jobs, options.print_history)
+    return run_seeds(seeds, loop, network, rng, find_disk_folder(), settings)
+
+
+def live(seed: int, seconds: float, log: bool, bug: str) -> int:
+    """One life; 0 when all promises held."""
+    loop, network, rng = simulate_machine(seed, log, bug)
+
+    from tests.sim.system.world import World
+
+    with tempfile.TemporaryDirectory(dir=find_disk_folder()) as home:
         world = World(loop, network, rng, Path(home), seconds)
         status, end = 0, "all held"
         try:

@@ -42,6 +42,8 @@ class Process:
         """Seconds by which its machine's clock is ahead."""
         self.sync = SYNC
         """Seconds that its disk takes to sync, about."""
+        self.sync_permits: int | None = None
+        """How many more syncs complete before the disk stalls. None means no limit."""
         self.free = ROOM
         """Bytes of its disk that nobody uses."""
 

@@ -122,6 +122,11 @@ def _engine(rng: random.Random) -> dict[str, dict[str, Any]]:
 
         def sync(self, fd: int, path: Path) -> None:
             threads.sleep(running().sync * rng.uniform(0.5, 1.5))
+            process = running()
+            while process.sync_permits == 0:
+                threads.sleep(0.02)
+            if process.sync_permits is not None:
+                process.sync_permits -= 1
             super().sync(fd, path)
 
     for kind in (AmqpSocket, PeerLink):

@@ -6,7 +6,7 @@ import asyncio
 import random
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import Context, copy_context
 from typing import Any
 
@@ -172,6 +172,8 @@ class Network:
         self.listeners: dict[int, Listener] = {}
         self.endpoints: set[Endpoint] = set()
         self.cuts: set[frozenset[str]] = set()
+        self.one_way_cuts: set[tuple[str, str]] = set()
+        """(sender, receiver) pairs of process names whose packets are dropped."""
         self.slow = 1.0
         self._port = 40_000
 
@@ -180,12 +182,20 @@ class Network:
         return self.slow * self._rng.uniform(0.00005, 0.0005)
 
     def is_cut(self, one: Process | None, other: Process | None) -> bool:
-        """Do the two not reach each other?"""
-        return one is not None and other is not None and frozenset((one.name, other.name)) in self.cuts
+        """Return whether packets from ``one`` to ``other`` are dropped."""
+        if one is None or other is None:
+            return False
+        link = one.name, other.name
+        return link in self.one_way_cuts or frozenset(link) in self.cuts
 
     def heal(self) -> None:
         """Everybody reaches everybody."""
         self.cuts.clear()
+        self.set_one_way_cuts(())
+
+    def set_one_way_cuts(self, links: Iterable[tuple[str, str]]) -> None:
+        """Replace the one-way cuts, and retransmit on the links that are no longer cut."""
+        self.one_way_cuts = set(links)
         for endpoint in sorted(self.endpoints, key=lambda endpoint: endpoint._names):
             endpoint.unstick()
 
@@ -206,7 +216,9 @@ class Network:
         """A connection to ``port``. Raises ``ConnectionRefusedError`` and ``TimeoutError``."""
         await asyncio.sleep(2 * self.latency())
         listener = self.listeners.get(port)
-        if listener is not None and self.is_cut(owner.get(), listener.process):
+        if listener is not None and (
+            self.is_cut(owner.get(), listener.process) or self.is_cut(listener.process, owner.get())
+        ):
             await asyncio.sleep(CONNECT_TIMEOUT)
             raise TimeoutError(f"nobody answers on port {port}")
         if listener is None:

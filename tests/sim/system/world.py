@@ -52,14 +52,22 @@ class Errors(logging.Handler):
 
 
 class World:
-    """Three nodes, and what happens to them within ``seconds``."""
+    """A simulated cluster. ``live`` runs the traffic workload on three nodes, with faults for ``seconds``."""
 
-    def __init__(self, loop: Loop, network: Network, rng: random.Random, home: Path, seconds: float) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        network: Network,
+        rng: random.Random,
+        home: Path,
+        seconds: float,
+        node_count: int = 3,
+    ) -> None:
         self.loop = loop
         self.network = network
         self.rng = rng
         self.seconds = seconds
-        self.config = ClusterConfig.ensure(home, 3, PORT)
+        self.config = ClusterConfig.ensure(home, node_count, PORT)
         self.names = [node.name for node in self.config.nodes]
         self.processes: dict[str, Process] = {}
         self.nodes: dict[str, Node] = {}
