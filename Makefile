@@ -7,7 +7,7 @@ WORDS := locale/zh_Hans/LC_MESSAGES/django.mo
 PYTEST_ARGS ?=
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test pytest test-integration soak soak-seed soak-consensus soak-lives soak-processes soak-rabbitmq soak-releases rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test pytest test-integration soak soak-seed soak-consensus soak-lives soak-histories soak-processes soak-rabbitmq soak-releases rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
@@ -106,7 +106,7 @@ SEEDS ?= 100
 # Every part runs even if an earlier one fails.
 soak:
 	@$(MAKE) --no-print-directory --keep-going SEED=$(SEED) \
-		soak-consensus soak-lives soak-processes soak-rabbitmq soak-releases
+		soak-consensus soak-lives soak-histories soak-processes soak-rabbitmq soak-releases
 
 soak-seed:
 	@echo "soak: to reproduce this run, pass SEED=$(SEED) SEEDS=$(SEEDS)"
@@ -116,6 +116,9 @@ soak-consensus: $(VENV)/.dev-installed soak-seed
 
 soak-lives: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.sim.system --seed $(SEED) --seeds $(SEEDS)
+
+soak-histories: $(VENV)/.dev-installed soak-seed
+	$(BIN)/python -m tests.sim.system --workload history --seed $(SEED) --seeds $$(($(SEEDS) * 10)) --jobs $(WORKERS)
 
 soak-processes: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.cluster.chaos --seed $(SEED) --seeds $(SEEDS)

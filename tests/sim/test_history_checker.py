@@ -276,9 +276,9 @@ def test_a_stale_exclusive_grant_ends_after_the_partition(
     action: Action, closed: float, expected: Property | None
 ) -> None:
     builder = Builder()
-    builder.add(action, 1, OK, Flag.EXCLUSIVE).connection.closed = closed
+    builder.add(action, 1, OK, Flag.EXCLUSIVE, queue="e").connection.closed = closed
     builder.inject(Faults(2, A_ISOLATED), 10)
-    builder.add(action, 5, OK, Flag.EXCLUSIVE, node="b")
+    builder.add(action, 5, OK, Flag.EXCLUSIVE, queue="e", node="b")
     builder.assert_violates(expected)
 
 

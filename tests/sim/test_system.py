@@ -27,3 +27,25 @@ def test_nothing_is_lost_whatever_happens(seed: int) -> None:
 def test_a_seed_is_a_life() -> None:
     one, other = (live("--seed", "3", "--seconds", "1") for _ in range(2))
     assert one == other
+
+
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [
+        ("partition", 3),
+        ("long-partition", 36),
+        ("pair-cut", 9),
+        ("restart-during-commit", 20),
+        ("old-disk", 2),
+    ],
+)
+def test_client_histories_match_the_model(scenario: str, seed: int) -> None:
+    live("--workload", "history", "--scenario", scenario, "--seed", str(seed))
+
+
+def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:
+    def run(*seeds: str) -> list[str]:
+        output = live("--workload", "history", "--scenario", "mixed", *seeds)
+        return [line for line in output.splitlines() if line.startswith("seed 24:")]
+
+    assert run("--seed", "24") == run("--seed", "23", "--seeds", "2") != []

@@ -2,7 +2,7 @@
 
 An operation takes effect at one instant between its start and its end. Instead of searching for a linearization,
 the checker derives what holds in every linearization ("certain") and in at least one ("possible"), for each
-binding, queue and message separately. It can therefore miss a violation that only shows in a combination of objects.
+binding, queue and message separately. It can miss a violation that only shows in a combination of objects.
 """
 
 from __future__ import annotations
@@ -283,7 +283,8 @@ def _check_deliveries(model: Model) -> Iterator[Violation]:
             yield Violation(
                 Property.REFUSED, f"#{message} was rolled back or refused, but delivered", evidence
             )
-        if any(not delivery.is_redelivered for delivery in deliveries[1:]):
+        # The first delivery can arrive after a redelivery, if its node was paused.
+        if sum(not delivery.is_redelivered for delivery in deliveries) > 1:
             yield Violation(Property.INVENTED, f"#{message} was enqueued twice in {queue}", evidence)
         binds = [bind for bind in model.matching_binds(publish) if bind.queue == queue]
         if not any(model.is_possible(bind, publish) for bind in binds):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from tests.powercut import cut_power
 from tests.sim.system.history.checker import MAX_HARMLESS_PAUSE_S
 from tests.sim.system.history.records import History
 from tests.sim.system.history.workload import FLOODED, LEDGER, PROBE, Role, Workload
-from tests.sim.system.loop import SYNC
+from tests.sim.system.loop import SYNC, owner
 from tests.sim.system.world import World
 
 REFUSAL_OUTAGE_S = (17.0, 19.0)
@@ -86,7 +87,7 @@ class Nemesis:
         async def disturb_nodes() -> None:
             for _ in range(self._rng.randint(1, 2)):
                 await asyncio.sleep(self._rng.uniform(0, 1))
-                fault = self._rng.choice([self._crash, self._pause, self._slow_down_disks])
+                fault = self._rng.choice([self._crash, self._restart, self._pause, self._slow_down_disks])
                 await fault(self._pick_minority(), self._rng.uniform(0.1, 3))
 
         await asyncio.gather(disturb_network(), disturb_nodes())
@@ -146,7 +147,10 @@ class Nemesis:
         for _ in range(self._rng.randint(0, 3)):
             self._start([restored])
             await asyncio.sleep(0.3)
-            self._kill([restored])
+            if self._rng.random() < 0.8:
+                await self._shut_down(restored)
+            else:
+                self._kill([restored])
         self._cut(())
         self._start([restored, behind])
         await asyncio.sleep(self._rng.uniform(2, 3))
@@ -227,6 +231,14 @@ class Nemesis:
                 cut_power(folder / "log", folder.with_name(f"{node}.trace"), self._rng)
         self._record("power cut" * is_power_cut, down=self._schedule[-1].down | set(nodes))
 
+    async def _shut_down(self, node: str) -> None:
+        """Stop a node gracefully, as SIGTERM does."""
+        self._record(f"{node} shuts down", degraded=self._schedule[-1].degraded | {node})
+        context = copy_context()
+        context.run(owner.set, self._world.processes[node])
+        await asyncio.create_task(self._world.nodes[node].stop(), context=context)
+        self._kill([node])
+
     def _start(self, nodes: Collection[str]) -> None:
         for node in nodes:
             self._world.start(node)
@@ -235,6 +247,13 @@ class Nemesis:
 
     async def _crash(self, nodes: Collection[str], duration_s: float) -> None:
         self._kill(nodes, is_power_cut=self._rng.random() < 0.5)
+        await asyncio.sleep(duration_s)
+        self._start(nodes)
+        await asyncio.sleep(0.05)
+
+    async def _restart(self, nodes: Collection[str], duration_s: float) -> None:
+        for node in nodes:
+            await self._shut_down(node)
         await asyncio.sleep(duration_s)
         self._start(nodes)
         await asyncio.sleep(0.05)
