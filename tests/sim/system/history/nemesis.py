@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from itertools import combinations
 from pathlib import Path
 
 from brokers.engine.node.metadata_service import METADATA_GROUP
@@ -21,6 +22,8 @@ REFUSAL_OUTAGE_S = (17.0, 19.0)
 """Long enough for a request to be refused after 15 s, and for an isolated node to close its connections."""
 LIVENESS_OUTAGE_S = 9.2
 """Just long enough for the checker to require progress."""
+LOST_NODE_OUTAGE_S = 14.5
+"""Long enough for an unreachable node to be declared lost."""
 
 Link = tuple[str, str]
 
@@ -42,10 +45,14 @@ class Nemesis:
         await self._partition(self._rng.uniform(0.5, 7))
 
     async def long_partition(self) -> None:
-        await self._partition(self._rng.uniform(*REFUSAL_OUTAGE_S))
+        """Cut off a minority until about the isolation timeout, or well beyond it."""
+        await self._partition(
+            self._rng.uniform(*self._rng.choice([(9, 14), REFUSAL_OUTAGE_S, REFUSAL_OUTAGE_S]))
+        )
 
     async def _partition(self, duration_s: float) -> None:
         minority = self._pick_minority()
+        await self._start_requests()
         self._cut(self._links(minority, self._others(minority)))
         self._provoke(minority)
         await asyncio.sleep(duration_s)
@@ -55,20 +62,50 @@ class Nemesis:
         """Cut one link, usually of a leader."""
         first = self._leader(PROBE) if self._rng.random() < 0.6 else self._pick_node()
         second = self._rng.choice(self._others([first]))
+        await self._start_requests()
         self._cut(self._links([first], [second]))
         self._provoke([first, second])
-        await asyncio.sleep(LIVENESS_OUTAGE_S)
+        await asyncio.sleep(self._rng.choice([LIVENESS_OUTAGE_S, LIVENESS_OUTAGE_S, LOST_NODE_OUTAGE_S]))
         self._cut(())
+
+    async def flapping(self) -> None:
+        """Switch between random sets of cut links, which need not separate the nodes into groups."""
+        self._world.network.slow = self._rng.choice([1.0, 1.0, 30.0])
+        for _ in range(self._rng.randint(3, 6)):
+            await self._start_requests()
+            share = self._rng.choice([0.0, 0.3, 0.5])
+            pairs = [pair for pair in combinations(self._names, 2) if self._rng.random() < share]
+            self._cut([link for a, b in pairs for link in self._links([a], [b])])
+            await asyncio.sleep(self._rng.choice([0.1, 0.7, 1.2, 2.5]))
+        self._world.network.slow = 1.0
+        self._cut(())
+
+    async def stalled_disks(self) -> None:
+        """Stall some or all disks, so that requests reach a leader but do not commit."""
+        nodes = self._rng.sample(self._names, self._rng.randint(1, len(self._names)))
+        for node in nodes:
+            self._world.processes[node].sync_permits = 0
+        self._record("disks stall", degraded=frozenset(nodes))
+        self._provoke(self._rng.sample(self._names, 2))
+        await asyncio.sleep(self._rng.uniform(2, 9))
+        self._rng.shuffle(nodes)
+        for node in nodes:
+            self._world.processes[node].sync_permits = None
+            self._record(f"the disk of {node} resumes")
+            await asyncio.sleep(self._rng.choice([0, 0.3]))
 
     async def pause(self) -> None:
         node = self._pick_node()
         is_short = self._rng.random() < 0.8
+        await self._start_requests()
+        self._provoke(self._rng.sample(self._names, 2))
         await self._pause([node], self._rng.uniform(2, MAX_HARMLESS_PAUSE_S - 0.01) if is_short else 12)
 
     async def majority_outage(self) -> None:
         """Pause or kill a majority, so that the remaining nodes cannot commit."""
         survivors = self._pick_minority()
         duration_s = self._rng.choice([self._rng.uniform(2, 6), self._rng.uniform(*REFUSAL_OUTAGE_S)])
+        await self._start_requests()
         self._provoke(survivors)
         await self._rng.choice([self._pause, self._crash])(self._others(survivors), duration_s)
 
@@ -88,6 +125,7 @@ class Nemesis:
             for _ in range(self._rng.randint(1, 2)):
                 await asyncio.sleep(self._rng.uniform(0, 1))
                 fault = self._rng.choice([self._crash, self._restart, self._pause, self._slow_down_disks])
+                await self._start_requests()
                 await fault(self._pick_minority(), self._rng.uniform(0.1, 3))
 
         await asyncio.gather(disturb_network(), disturb_nodes())
@@ -217,7 +255,13 @@ class Nemesis:
 
     def _provoke(self, nodes: Iterable[str]) -> None:
         for node in nodes:
-            self._workload.provoke(node)
+            self._workload.send_extra_requests(node, count=2, within_s=3)
+
+    async def _start_requests(self) -> None:
+        """Return while requests are in flight, so that the next fault interrupts them."""
+        for node in self._rng.sample(self._names, 2):
+            self._workload.send_extra_requests(node, count=1, within_s=0.002)
+        await asyncio.sleep(self._rng.uniform(0.003, 0.008) * self._world.network.slow)
 
     def _cut(self, links: Iterable[Link]) -> None:
         self._world.network.set_one_way_cuts(links)
@@ -289,12 +333,14 @@ class Scenario:
 
 
 SCENARIOS = {
-    "partition": Scenario(Nemesis.partition, 26, extra_roles=3, publish_interval_s=1.0),
+    "partition": Scenario(Nemesis.partition, 20, extra_roles=3, publish_interval_s=1.0),
     "long-partition": Scenario(Nemesis.long_partition, 10, publish_interval_s=2.5),
-    "pair-cut": Scenario(Nemesis.pair_cut, 12, (Role.PROBE,), extra_roles=1),
-    "pause": Scenario(Nemesis.pause, 10, (Role.TRANSIENT,)),
-    "majority-outage": Scenario(Nemesis.majority_outage, 10, publish_interval_s=2.0),
-    "mixed": Scenario(Nemesis.mixed, 18, extra_roles=3, publish_interval_s=1.0),
+    "pair-cut": Scenario(Nemesis.pair_cut, 9, (Role.PROBE,), extra_roles=1),
+    "pause": Scenario(Nemesis.pause, 8, (Role.TRANSIENT,)),
+    "majority-outage": Scenario(Nemesis.majority_outage, 8, publish_interval_s=2.0),
+    "mixed": Scenario(Nemesis.mixed, 14, extra_roles=3, publish_interval_s=1.0),
+    "flapping": Scenario(Nemesis.flapping, 11, extra_roles=3, publish_interval_s=1.0),
+    "stalled-disks": Scenario(Nemesis.stalled_disks, 6, extra_roles=3, publish_interval_s=1.0),
     "unavailable-queue": Scenario(Nemesis.unavailable_queue, 3, (Role.PROBE,), 1, needs_five_nodes=True),
     "restart-during-commit": Scenario(
         Nemesis.restart_during_commit, 4, (Role.LEDGER,), 0, needs_five_nodes=True, publish_interval_s=0.4

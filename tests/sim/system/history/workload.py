@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from enum import StrEnum
 from functools import partial
-from itertools import count
 
 from brokers.engine.core.amqp import methods as m
 from tests.sim.system.history.client import Disconnected, RecordingClient
@@ -81,7 +81,7 @@ class Workload:
         self._tasks: list[asyncio.Task[None]] = []
         self._clients: list[RecordingClient] = []
         self._transient_queues: list[str] = []
-        self._serials = count(1)
+        self._serials = itertools.count(1)
         history.exchange_types = EXCHANGE_TYPES
 
     async def start(self) -> None:
@@ -113,16 +113,17 @@ class Workload:
                 if role in repeating:
                     self._repeat(node, *repeating[role])
 
-    def provoke(self, node: str) -> None:
-        """Send a few extra requests to a node that a fault has just hit."""
+    def send_extra_requests(self, node: str, *, count: int, within_s: float) -> None:
+        """Start ``count`` sessions on a node for each enabled role that sends synchronous requests."""
         sessions: dict[Role, Session] = {
             Role.PURGE: self._purge,
             Role.TOPOLOGY: self._change_topology,
             Role.TRANSIENT: self._inspect_transient_queue,
+            Role.TRANSACTIONS: self._transact,
         }
         for role in self.roles:
-            for _ in range(2 if role in sessions else 0):
-                self._spawn(self._run_after(self._rng.uniform(0, 3), node, sessions[role]))
+            for _ in range(count if role in sessions else 0):
+                self._spawn(self._run_after(self._rng.uniform(0, within_s), node, sessions[role]))
 
     def flood(self, node: str) -> None:
         """Publish more to one queue than a node buffers."""
