@@ -32,9 +32,9 @@ def test_a_seed_is_a_life() -> None:
 @pytest.mark.parametrize(
     ("scenario", "seed"),
     [
-        ("partition", 3),
-        ("long-partition", 36),
-        ("pair-cut", 9),
+        ("partition", 14),
+        ("long-partition", 3),
+        ("pair-cut", 7),
         ("restart-during-commit", 20),
         ("old-disk", 2),
     ],

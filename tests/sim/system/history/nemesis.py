@@ -334,7 +334,7 @@ class Scenario:
 
 SCENARIOS = {
     "partition": Scenario(Nemesis.partition, 20, extra_roles=3, publish_interval_s=1.0),
-    "long-partition": Scenario(Nemesis.long_partition, 10, publish_interval_s=2.5),
+    "long-partition": Scenario(Nemesis.long_partition, 10, (Role.PURGE,), publish_interval_s=2.5),
     "pair-cut": Scenario(Nemesis.pair_cut, 9, (Role.PROBE,), extra_roles=1),
     "pause": Scenario(Nemesis.pause, 8, (Role.TRANSIENT,)),
     "majority-outage": Scenario(Nemesis.majority_outage, 8, publish_interval_s=2.0),

@@ -44,6 +44,7 @@ class Role(StrEnum):
     PROBE = "probe"
     """Publish to and consume from one queue at a steady rate, for the liveness properties."""
     PURGE = "purge"
+    """Purge only around the start of a fault. A later purge would explain, and so hide, the loss of a message."""
     TOPOLOGY = "topology"
     EXCLUSIVE = "exclusive"
     SINGLE_ACTIVE = "single-active"
@@ -88,7 +89,6 @@ class Workload:
         """Declare the topology and start the clients."""
         await self._retry(self._set_up, "declare the topology")
         repeating: dict[Role, tuple[Session, float]] = {
-            Role.PURGE: (self._purge, 12.0),
             Role.TOPOLOGY: (self._change_topology, 2.0),
             Role.TRANSIENT: (self._inspect_transient_queue, 4.0),
             Role.TRANSACTIONS: (self._transact, 3.0),
