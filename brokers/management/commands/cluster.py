@@ -155,7 +155,14 @@ def _from_snapshot(snapshot: dict[str, Any]) -> dict[str, Any]:
     queues = of(snapshot["queues"], "vhost", "name", "leader", "replicas", "messages")
     for queue in queues:
         queue["replicas"] = of(queue["replicas"], "node", "role", "lag")
-    return {"nodes": of(snapshot["nodes"], "name", "pid", "amqp", "state"), "queues": queues}
+    state = {"nodes": of(snapshot["nodes"], "name", "pid", "amqp", "state"), "queues": queues}
+    broken_links = [
+        {"node": row["name"], "peer": peer, "relay": relay}
+        for row in snapshot["nodes"]
+        for peer, relay in row.get("relayed", {}).items()
+        if row["name"] < peer
+    ]
+    return {**state, "broken_links": broken_links} if broken_links else state
 
 
 def _all_down(config: ClusterConfig) -> dict[str, Any]:
@@ -180,6 +187,11 @@ def _as_text(state: dict[str, Any]) -> list[str]:
             f"queue {queue['name']!r} in {queue['vhost']!r}: {queue['messages']} messages, "
             f"leader {queue['leader'] or 'none'}; {replicas}"
         )
+    lines += [
+        f"{link['node']} cannot reach {link['peer']} directly; {link['relay']} relays their traffic. "
+        "Check the network between them."
+        for link in state.get("broken_links", ())
+    ]
     if "waiting" in state:
         lines += ["", *state["waiting"]]
     return [line.rstrip() for line in lines]
