@@ -100,6 +100,8 @@ class TopologyLease:
         """The voters of the metadata group."""
         self._peers: dict[int, bool] = {}
         """Connected peers, and whether each supports leases."""
+        self.released: set[int] = set()
+        """Peers that have announced their shutdown."""
         self._peer_clocks: dict[int, int] = {}
         self._applied = 0
         self._is_active = False
@@ -226,6 +228,7 @@ class TopologyLease:
 
     def peer_up(self, node: int, *, supports_leases: bool) -> None:
         self._peers[node] = supports_leases
+        self.released.discard(node)
         self._renew(node, self._clock())
         if self._fence is not None:
             self._send_frame(node, FrameType.FENCE, self._fence.number, self._fence.index)
@@ -257,6 +260,7 @@ class TopologyLease:
             self._on_grant(node, index, number / _MICROSECONDS + LEASE_S, now)
         else:
             self._issued.pop(node, None)
+            self.released.add(node)
 
     def _send_frame(self, node: int, kind: FrameType, number: int, index: int, trailer: bytes = b"") -> None:
         self._send(node, _HEADER.pack(kind, number, index) + trailer)

@@ -26,7 +26,7 @@ from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.death import DEATHS, annotate, published_again
 from brokers.engine.core.model.delayed import delay_of
 from brokers.engine.core.model.equivalence import check_consumer
-from brokers.engine.core.model.events import Event, TracingChanged
+from brokers.engine.core.model.events import Event, Reason, TracingChanged
 from brokers.engine.core.model.handlers import decide
 from brokers.engine.core.model.handlers.decision import AskQueue, Commit, Context, Decision
 from brokers.engine.core.model.handlers.names import check_takes, publishable, queue_name, usable_queue
@@ -125,7 +125,7 @@ class NodeBroker:
         self._lease = node.lease
         self._isolation = node.isolation
         self._admit = node.backpressure.admit
-        multi = node.replication.multi
+        self._multi = multi = node.replication.multi
         self._cluster = Dependency(
             "the cluster",
             errors.internal_error,
@@ -294,8 +294,10 @@ class NodeBroker:
         over = self._depart(connection).finish
 
         def answered(ready: int | None, consumers: int) -> None:
-            if ends and not consumers:
-                link.on_closed.append(over)
+            if ends and ready is not None and not consumers:
+                # If the leader has closed the queue by now, this is answered only by the deletion. It keeps the
+                # queue for consumers on unreachable nodes.
+                link.ask(False, over)
             else:
                 over()
 
@@ -447,10 +449,26 @@ class NodeBroker:
         if self._lease.is_valid():
             proceed()
         else:
-            request.wait_for(dependency._replace(has_leader=lambda: False))
+            request.wait_for(dependency.awaiting_topology())
             self.requests.defer(request, self._lease.is_valid, proceed)
 
-    def _decide(self, request: Request, context: Context, method: m.Method) -> None:
+    def _with_queue(
+        self, request: Request, channel: Channel, queue: str, proceed: Callable[[], None]
+    ) -> None:
+        """Call ``proceed`` when a consumer may use ``queue``.
+
+        A connected node loses its lease while the metadata cannot be committed. Known queues can still be drained.
+        """
+        if not self._lease.is_valid() and self._isolation.is_in_contact():
+            vhost = self._metadata.state.vhosts.get(channel.connection.vhost)
+            if vhost is not None and queue in vhost.queues:
+                proceed()
+                return
+        self._with_lease(request, _ANY_QUEUE, proceed)
+
+    def _decide(
+        self, request: Request, context: Context, method: m.Method, *, has_awaited_log: bool = False
+    ) -> None:
         def can_decide() -> bool:
             return self._lease.is_valid() and not depends_on_absent_node(
                 self._metadata.state, self._live_nodes(), context.vhost, method
@@ -460,14 +478,39 @@ class NodeBroker:
         is_current = can_decide()
         decision = decide(self._metadata, context, method)
         if is_current:
-            self._follow(request, decision, again)
+            if (
+                has_awaited_log
+                or not _reports_existence(method, decision)
+                or (is_applied := self._log_watch())()
+            ):
+                self._follow(request, self._if_queue_is_open(context, method, decision), again)
+            else:
+                # An undecided entry may remove what this answer would report as existing. Its client may have left.
+                request.wait_for(self._cluster)
+                self.requests.defer(request, is_applied, partial(again, has_awaited_log=True))
             return
         # The decision may be outdated. It only selects the error that a timeout is reported with.
         dependency = self._cluster
         if isinstance(decision, AskQueue) and decision.required:
             dependency = _queue_dependency(decision.info)
-        request.wait_for(dependency._replace(has_leader=lambda: False))
+        request.wait_for(dependency.awaiting_topology())
         self.requests.defer(request, can_decide, again)
+
+    def _if_queue_is_open(self, context: Context, method: m.Method, decision: Decision) -> Decision:
+        """Make ``queue.bind`` wait for an answer from the queue's leader, which a closed queue never gives.
+
+        A delete with an unknown outcome may have closed the queue, and would later remove the new binding with it.
+        """
+        if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
+            return decision
+        info = self._metadata.state.queue(context.vhost, queue_name(context, method.queue))
+        return AskQueue(info, "count", lambda messages, consumers: decision)
+
+    def _log_watch(self) -> Callable[[], bool]:
+        """Return a condition that is true once the entries now in the metadata log are applied or truncated."""
+        status = partial(self._multi.status, METADATA_GROUP)
+        last = status().last
+        return lambda: (current := status()).applied >= min(last, current.last)
 
     def _follow(self, request: Request, decision: Decision, again: Callable[[], None]) -> None:
         """Carry out ``decision``. ``again()`` starts over if the queue that it refers to is deleted meanwhile."""
@@ -495,10 +538,13 @@ class NodeBroker:
 
         def applied(result: Result) -> None:
             self.counters.changed(result.events)
-            fence = self._lease.fence if result.events or result.repeated else self._lease.fence_additions
-            fence(lambda: done(result))
+            self._lease.fence(lambda: done(result))
 
         return self._service.submit(command, applied, self._loop.time())
+
+    def delete_closed(self, info: QueueInfo, reason: Reason) -> None:
+        """Delete a queue that its leader on this node has closed."""
+        self._submit(commands.delete_queue(info.vhost, info.name, info.group, reason), lambda result: None)
 
     def _ask(self, request: Request, ask: AskQueue, again: Callable[[], None]) -> None:
         info = ask.info
@@ -536,7 +582,9 @@ class NodeBroker:
             done(m.BasicConsumeOk(consumer.tag))
             return
         request = self.requests.start(done, channel)
-        self._with_lease(request, _ANY_QUEUE, partial(self._consume, request, channel, consumer, method))
+        self._with_queue(
+            request, channel, method.queue, partial(self._consume, request, channel, consumer, method)
+        )
 
     def _consume(
         self, request: Request, channel: Channel, consumer: Consumer, method: m.BasicConsume
@@ -583,7 +631,7 @@ class NodeBroker:
 
     def get(self, channel: Channel, method: m.BasicGet, done: Callable[..., None]) -> None:
         request = self.requests.start(done, channel)
-        self._with_lease(request, _ANY_QUEUE, partial(self._get, request, channel, method))
+        self._with_queue(request, channel, method.queue, partial(self._get, request, channel, method))
 
     def _get(self, request: Request, channel: Channel, method: m.BasicGet) -> None:
         context, done = self._context(channel), request.finish
@@ -638,6 +686,14 @@ def _new_name(prefix: str) -> str:
 
 def _crashed(info: QueueInfo) -> AmqpError:
     return errors.not_found(f"queue '{info.name}' in vhost '{info.vhost}' has crashed and failed to restart")
+
+
+def _reports_existence(method: m.Method, decision: Decision) -> bool:
+    """Return whether ``decision`` answers a declare or bind from this node's state, without a log entry."""
+    is_creating = isinstance(method, m.QueueBind | m.ExchangeBind) or (
+        isinstance(method, m.QueueDeclare | m.ExchangeDeclare) and not method.passive
+    )
+    return is_creating and not isinstance(decision, Commit | AmqpError)
 
 
 _ANY_QUEUE = Dependency("the queue", errors.not_found, lambda: False)

@@ -6,7 +6,9 @@ import logging
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from brokers.engine.core.lease import LEASE_S
 from brokers.engine.node.alarms import setting
+from brokers.engine.node.metadata_service import METADATA_GROUP
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
@@ -25,7 +27,11 @@ _log = logging.getLogger(__name__)
 
 
 class Isolation:
-    """Tracks how long a majority of the metadata voters has been silent, not counting process pauses."""
+    """Tracks how long this node has been out of contact, not counting process pauses.
+
+    Contact requires both a majority of the metadata voters and their leader. It is the leader that declares a node
+    lost, so a node that cannot reach it must close its clients first.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -45,6 +51,12 @@ class Isolation:
             "connect to another node"
         )
 
+    def is_in_contact(self) -> bool:
+        return self._node.awake() - self._majority_heard_at < LEASE_S
+
+    def _silence(self, peer: int | None) -> float:
+        return 0.0 if peer == self._node.me.id else self._node.peers.silence(peer or 0)
+
     def should_refuse_requests(self) -> bool:
         return self._node.awake() - self._majority_heard_at >= self.timeout_s * REFUSE_AFTER_FRACTION
 
@@ -52,11 +64,13 @@ class Isolation:
         """Close client connections while the node is isolated."""
         node = self._node
         now, voters = node.awake(), node.lease.voters
-        silences = sorted(0.0 if voter == node.me.id else node.peers.silence(voter) for voter in voters)
+        silences = sorted(map(self._silence, voters))
         if not node.ready.is_set():
             self._majority_heard_at = now
         elif silences:
-            self._majority_heard_at = max(self._majority_heard_at, now - silences[len(voters) // 2])
+            leader = node.replication.multi.leader_of(METADATA_GROUP)
+            silence = max(silences[len(voters) // 2], self._silence(leader))
+            self._majority_heard_at = max(self._majority_heard_at, now - silence)
         is_isolated = now - self._majority_heard_at >= self.timeout_s
         if is_isolated != self.is_isolated:
             self.is_isolated = is_isolated

@@ -10,7 +10,6 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
-from brokers.engine.core.lease import LEASE_S
 from brokers.engine.core.model import commands
 from brokers.engine.core.model.state import MetadataState
 from brokers.engine.core.model.topology import Destination, NodeInfo, ResourceKind
@@ -23,9 +22,6 @@ if TYPE_CHECKING:
 ISOLATION_MARGIN_S = 1.0
 """A silent node is lost this long after the isolation timeout, counted from the loss of its link. By then it has
 closed its clients' connections, so two clients never own the same exclusive queue."""
-STOPPED_LOST_AFTER_S = LEASE_S + 0.2
-"""A node that refuses connections is lost sooner. A firewall can also refuse them, so wait until this node's lease
-proves contact with a majority, and until a relay has been tried."""
 RETRY_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
@@ -90,8 +86,8 @@ class LostNodes:
                 self._declare_lost(other, now)
 
     def _timeout_for(self, node: int) -> float:
-        if node in self._node.peers.stopped:
-            return STOPPED_LOST_AFTER_S
+        if node in self._node.peers.stopped or node in self._node.lease.released:
+            return 0.0  # Its process has ended.
         return self._node.isolation.timeout_s + ISOLATION_MARGIN_S
 
     def _declare_lost(self, other: NodeInfo, now: float) -> None:

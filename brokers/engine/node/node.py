@@ -423,6 +423,7 @@ class Node:
                 self.service.apply(entry.payload)
             self.snapshots.metadata_applied(entry.index)
         self.lease.applied()
+        self.broker.requests.resume()
 
     def on_installed(self, snapshot: Snapshot) -> None:
         """See ``replication.StateMachines``."""
@@ -604,8 +605,7 @@ class Node:
         """A queue led here takes nothing more: it is deleted."""
         info = self.service.metadata.state.by_group.get(group)
         if info is not None:
-            command = commands.delete_queue(info.vhost, info.name, info.group, reason)
-            self.service.submit(command, lambda result: None, self.now())
+            self.broker.delete_closed(info, reason)
 
     # -- peers ----------------------------------------------------------------------------------------
 

@@ -267,7 +267,10 @@ class Peers:
         self._others: dict[int, NodeConfig] = {}
         self.relay = Relay(self._send_relayed, self._can_carry, lambda peer: PeerLink(self, None))
         self.stopped: set[int] = set()
-        """Nodes that closed their link and then refused a connection: their process has most likely ended."""
+        """Nodes on this machine whose process has ended: they closed their link and then refused a connection.
+
+        That proves nothing for another machine, where a firewall can have the same effect.
+        """
         self._probes: dict[int, asyncio.Task[None]] = {}
 
     def supports_leases(self, node: int) -> bool:
@@ -462,9 +465,9 @@ class Peers:
             del self.links[link.node]
             if not self._closing:
                 _log.warning("lost the link with node %s", link.node)
-                if link.silent <= SILENT_TICKS and link.node in self._others:
-                    probe = self._probe(self._others[link.node])
-                    self._probes[link.node] = asyncio.get_running_loop().create_task(probe)
+                other = self._others.get(link.node)
+                if link.silent <= SILENT_TICKS and other is not None and other.host == self._me.host:
+                    self._probes[link.node] = asyncio.get_running_loop().create_task(self._probe(other))
             self._link_down(link)
 
     def _link_down(self, link: PeerLink) -> None:

@@ -39,6 +39,11 @@ class Dependency(NamedTuple):
     name: str
     make_error: Callable[[str], AmqpError]
     has_leader: Callable[[], bool]
+    needs_topology: bool = False
+    """The request is waiting for this node's topology to be current."""
+
+    def awaiting_topology(self) -> Dependency:
+        return self._replace(has_leader=lambda: False, needs_topology=True)
 
 
 Withdraw = Callable[[], float | None]
@@ -180,6 +185,10 @@ class Requests:
             is_cut_off = self._is_cut_off()
             for request in list(self._pending):
                 self._check_timeout(request, now, is_cut_off=is_cut_off)
+        self.resume()
+
+    def resume(self) -> None:
+        """Resume the deferred requests whose condition is true."""
         budget = RESUME_BATCH_SIZE
         for request, (condition, resume) in list(self._deferred.items()):
             if budget and request in self._deferred and condition():
@@ -212,6 +221,11 @@ def _timeout_reason(dependency: Dependency, waited_s: float, *, is_cut_off: bool
             return f"{name} has a leader, which has not answered for {LEADER_TIMEOUT_S:g} s; check the nodes' disks"
     elif is_cut_off:
         return f"{name} is unavailable: this node cannot reach a majority of the cluster; try another node"
+    elif waited_s >= NO_LEADER_TIMEOUT_S and dependency.needs_topology:
+        return (
+            f"{name} is unavailable: no majority has confirmed the topology for {NO_LEADER_TIMEOUT_S:g} s; "
+            "check the network and the nodes' disks"
+        )
     elif waited_s >= NO_LEADER_TIMEOUT_S:
         return f"{name} has had no leader for {NO_LEADER_TIMEOUT_S:g} s: a majority of its replicas is unreachable"
     return ""

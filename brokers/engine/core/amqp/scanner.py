@@ -32,6 +32,7 @@ _PUBLISH = 60 << 16 | 40
 _NEVER = -1
 """No method: while publishes are held none is recognised at once."""
 _ACK = 60 << 16 | 80
+_TX_COMMIT = 90 << 16 | 20
 _BASIC_HEADER = 60 << 16
 _CONTENT = (FRAME_HEADER, FRAME_BODY)
 
@@ -53,7 +54,8 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
         _ACK_ARGUMENTS.unpack_from,
     )
     flow = connection.broker.flow
-    held = flow.held or not flow.can_route()
+    is_stale = not flow.can_route()
+    held = flow.held or is_stale
     publish = _NEVER if held else _PUBLISH
     clock, until = connection.broker.slice.clock, connection.broker.slice.end
     number = 0
@@ -164,7 +166,8 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
                 settling.channel.settle_one(settling, positions, Outcome.ACK)
                 settling = None
             payload_pos, payload_number = pos + 7, int.from_bytes(buf[pos + 1 : pos + 3], "big")
-            if held and (ident == _PUBLISH or kind in _CONTENT) and connection.is_open(payload_number):
+            routes_messages = ident == _PUBLISH or kind in _CONTENT or (is_stale and ident == _TX_COMMIT)
+            if held and routes_messages and connection.is_open(payload_number):
                 connection.block()
                 return pos, 0
             pos = end + 1

@@ -161,8 +161,6 @@ class QueueLink:
         self.settles_first = False
         """Set where a key may be published again once its message is settled: the leader has to hear of that first.
         """
-        self.on_closed: list[Callable[[], None]] = []
-        """Called when the queue was deleted."""
         self._origin = origin
         self._load = load
         self._send = send
@@ -700,8 +698,6 @@ class QueueLink:
         asks, self._asks = self._asks, {}
         for request in asks.values():
             request.done(0 if isinstance(request.message, m.Close) else None, 0)
-        for told in self.on_closed:
-            told()
         return gone
 
     _handlers: ClassVar[dict[type[Any], Callable[..., None]]] = {

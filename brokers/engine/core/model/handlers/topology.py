@@ -140,9 +140,9 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
         # An operator cannot see whether a consumer will requeue its messages, so these count for the control API.
         check = EmptyCheck.ALL if context.user is None else EmptyCheck.EXCEPT_UNACKED
         return AskQueue(queue, "close", counted, if_unused=method.if_unused, if_empty=check)
-    if method.if_unused:
-        return AskQueue(queue, "close", counted, if_unused=True)
-    return AskQueue(queue, "count", counted, required=False)
+    # Closed first, so that the queue confirms nothing while the deletion is undecided. A queue without a leader
+    # cannot be closed, but must be deletable.
+    return AskQueue(queue, "close", counted, required=method.if_unused, if_unused=method.if_unused)
 
 
 def purge_queue(metadata: Metadata, context: Context, method: m.QueuePurge) -> Decision:
