@@ -183,3 +183,32 @@ def test_a_queue_without_a_majority_blocks_only_its_own_publishers(
         cluster.start_node(down)
         cluster.wait_for_leader("stuck", "")
         cluster.wait_for(lambda: count(waiting, "stuck") > 0, "the publisher is released")
+
+
+def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    """An earlier delete with an unknown outcome may have closed the queue, and would remove the binding later."""
+    cluster = make_cluster().start()
+    with channel_on(cluster, "node3") as channel:
+        channel.queue_declare("orders", durable=True, arguments={"x-quorum-initial-group-size": 1})
+    down = cluster.leader("orders")
+    cluster.kill(down)
+    with channel_on(cluster, next(name for name in cluster.names if name != down)) as channel:
+        with pytest.raises(ChannelClosedByBroker, match="no leader"):
+            channel.queue_bind("orders", "amq.direct", "key")
+        channel.connection.channel().queue_delete("orders")
+
+
+def test_a_transaction_does_not_commit_on_an_isolated_node(machines: MachineCluster) -> None:
+    with machines.machines[2].inside():
+        channel = connect(machines, "node3").channel()
+    channel.tx_select()
+    channel.basic_publish("amq.direct", "later", b"must not be dropped as unroutable")
+    channel.basic_qos()  # The node has read the publish when this returns.
+    cut(machines, 3, 1, 2)
+    majority = open_channel(machines, 1)
+    majority.queue_declare("later", durable=True)
+    majority.queue_bind("later", "amq.direct")
+    with pytest.raises(ConnectionClosedByBroker):
+        channel.tx_commit()

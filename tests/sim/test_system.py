@@ -37,6 +37,7 @@ def test_a_seed_is_a_life() -> None:
         ("pair-cut", 7),
         ("restart-during-commit", 20),
         ("old-disk", 2),
+        ("stalled-disks", 3110),
     ],
 )
 def test_client_histories_match_the_model(scenario: str, seed: int) -> None:

@@ -126,6 +126,8 @@ class Node:
     """Replicas on it that are new: they are filled, and vote then."""
     joining: bool = False
     """It has just been let in and has not run yet: nobody misses it."""
+    isolated: bool = False
+    """It cannot reach a majority, and refuses clients."""
     relayed: Mapping[str, str] = field(default_factory=dict)
     """The peers that it cannot reach directly, and the node that relays the traffic for each, by name."""
 

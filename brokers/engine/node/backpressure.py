@@ -95,7 +95,7 @@ class QueueBackpressure:
             if link.is_congested:
                 throttled |= backlog.connections
             if now - backlog.leader_seen_at >= NOTIFY_AFTER_S:
-                reason = f"{self._node.queue_name(link.group)} has no leader"
+                reason = self._node.alarms.blocked or f"{self._node.queue_name(link.group)} has no leader"
                 reasons |= dict.fromkeys(backlog.connections | _awaiting_confirms(link), reason)
         previous, self._restricted = self._restricted, throttled | reasons.keys()
         for connection in previous | self._restricted:

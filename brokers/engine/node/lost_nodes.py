@@ -73,6 +73,11 @@ class LostNodes:
         self._retry_at: dict[int, float] = {}
         """The nodes that are lost, and when to propose that next."""
 
+    def unreachable(self) -> set[int]:
+        """Return the nodes that have no link but are not yet lost."""
+        node = self._node
+        return node.service.metadata.state.nodes.keys() - node.live_nodes() - self._retry_at.keys()
+
     def tick(self) -> None:
         node = self._node
         now, has_lease = node.awake(), node.lease.is_valid()

@@ -636,7 +636,7 @@ class Node:
 
     def _on_peer_down(self, node: int) -> None:
         self.replication.multi.link_down(node, self.now())
-        self.queues.peer_down(node)
+        self.queues.peer_down(node, is_rerouted=node in self.peers.links)
         self.lease.peer_down(node)
         self.calls.peer_down(node)
         self.wake()

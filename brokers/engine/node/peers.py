@@ -48,7 +48,10 @@ REDIAL: Final = 0.1
 """Seconds between attempts to reach a node."""
 CONNECT_TIMEOUT: Final = 2.0
 RELAY_AFTER_S: Final = 0.2
-"""How long a node is without a link before it tries a relay."""
+"""How long a link is missing or suspect before a relay is tried."""
+SUSPECT_AFTER_S: Final = 0.8
+"""A direct link that is silent for this long is replaced by a relay, if a third node still hears the peer. That
+happens before ``SILENT_TICKS``, so the peer's consumers keep their messages."""
 MIN_CARRIER_AGE_TICKS: Final = 150
 """A direct link carries tunnels only when it is this old (3 s). After a restart or a partition, the direct link
 that is still missing is about to come up too."""
@@ -377,7 +380,7 @@ class Peers:
         was_missing = False
         while not self._closing:
             await asyncio.sleep(RELAY_AFTER_S)
-            is_missing = node not in self.links and (link is None or link.closed)
+            is_missing = self.silence(node) >= SUSPECT_AFTER_S and (link is None or link.closed)
             relays = sorted(filter(self._can_carry, self.links)) if is_missing and was_missing else []
             was_missing = is_missing
             if relays:
@@ -387,7 +390,7 @@ class Peers:
     def _can_carry(self, node: int) -> bool:
         link = self.links.get(node)
         is_direct = link is not None and not link.via and link.age >= MIN_CARRIER_AGE_TICKS
-        return is_direct and self.supports_leases(node)
+        return is_direct and self.supports_leases(node) and self.silence(node) < SUSPECT_AFTER_S / 2
 
     def _send_relayed(self, node: int, parts: list[bytes], lane: int) -> bool:
         link = self.links.get(node)
@@ -444,6 +447,8 @@ class Peers:
         former = self.links.pop(link.node, None)
         if former is not None:
             former.close()
+            if former.boot == boot:
+                self.links[link.node] = link  # Tells ``on_down`` that only the route changes.
             self._link_down(former)
         self._cancel_probe(link.node)
         self.stopped.discard(link.node)

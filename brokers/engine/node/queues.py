@@ -319,6 +319,7 @@ class Queues:
             return
         leader = replica.lead(term, [self._me, *self._peers.links], settings)
         leader.deduplicating = partial(self._deduplicating, replica.group)
+        leader.unheard = self._node.lost_nodes.unreachable()
         leader.mover.takes = self.load.takes
         leader.dispatcher.consumers.reaches = partial(self._reaches, replica.group)
         leader.dispatcher.over = self._over
@@ -426,11 +427,12 @@ class Queues:
         for replica, leader in self.led():
             with self.fences.guard(replica.group):
                 leader.greet(node)
+            self._greeting.add(replica.group)
             self.mark(replica)
 
-    def peer_down(self, node: int) -> None:
-        """A node is out of reach: its consumers hold nothing, its leaderships are void."""
-        for replica, leader in self.led():
+    def peer_down(self, node: int, *, is_rerouted: bool = False) -> None:
+        """Handle the end of a link. If it ``is_rerouted`` at once, the node's consumers keep their messages."""
+        for replica, leader in () if is_rerouted else self.led():
             with self.fences.guard(replica.group):
                 leader.node_down(node)
             self.mark(replica)

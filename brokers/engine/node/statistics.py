@@ -149,6 +149,7 @@ class Statistics:
             fenced={str(group): fault for group, fault in node.queues.fences.here.items()},
             learning=sum(group in known for group in node.replication.multi.learning),
             repairing=node.replication.multi.damaged,
+            isolated=node.isolation.is_isolated,
             relayed={
                 node.node_name(peer): node.node_name(link.via)
                 for peer, link in node.peers.links.items()

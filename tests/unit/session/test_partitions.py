@@ -191,3 +191,34 @@ def test_an_auto_delete_queue_waits_for_consumers_on_an_unreachable_node(is_lost
     else:
         queue.heal(2)
     assert queue.current.deserted is is_lost
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+def test_a_queue_does_not_expire_while_its_consumers_node_may_return(has_new_leader: bool) -> None:
+    queue = Queue()
+    queue.consume(2)
+    if has_new_leader:
+        queue.elect(1)
+        queue.wire.clear()
+        queue.current.out = [hello for hello in queue.current.out if hello[0] != 2]
+    queue.cut(2)
+    queue.current.limits.configure(QueueSettings(expires=1000))
+    for now in (0, 5000):
+        queue.current.pump(now)
+    assert not queue.current.closed
+    queue.current.node_lost(2)
+    for now in (6000, 8000):
+        queue.current.pump(now)
+    assert queue.current.closed
+
+
+def test_a_single_active_consumer_is_not_replaced_when_its_link_is_rerouted() -> None:
+    queue = Queue(QueueSettings(single_active=True))
+    first, second = queue.consume(2), queue.consume(3)
+    queue.publish()
+    queue.current.greet(2)
+    hellos, queue.current.out = queue.current.out, []
+    queue.publish()
+    queue.current.out += hellos
+    queue.settle()
+    assert (len(first.got), len(second.got)) == (2, 0)

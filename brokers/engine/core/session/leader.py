@@ -246,6 +246,8 @@ class QueueLeader:
         """The queue's end position and the time (ms) of each ``Prepare``, by node and request number."""
         self._absent: set[int] = set()
         """Unreachable nodes that had consumers. An auto-delete queue waits until they return or are lost."""
+        self.unheard: set[int] = set()
+        """Unreachable nodes that may have consumers of an earlier leader. The queue does not expire meanwhile."""
         self._published: dict[int, int] = {}
         self._hellos = (
             again << 32
@@ -308,6 +310,8 @@ class QueueLeader:
                 former.setdefault(key, not consumer.holder)
         for key in former:
             self.dispatcher.stop(key)
+        if any(former.values()):
+            self._awaited.add(node)  # Otherwise, another consumer would take over from a single active one.
         self.out.append((node, m.Hello(self.group, self.term, self._hellos)))
 
     def _forget_session(self, node: int) -> None:
@@ -341,7 +345,7 @@ class QueueLeader:
         self._in_order(self._miss, node)
 
     def _miss(self, node: int) -> None:
-        self._awaited.discard(node)
+        self.give_up(node)
         former = self._unconfirmed.pop(node, {})
         keys = [key for key in self.dispatcher.attached if key[0] == node]
         had_readers = self.readers.remove_node(node)
@@ -360,6 +364,7 @@ class QueueLeader:
         self._in_order(self._end_absence, node)
 
     def _end_absence(self, node: int) -> None:
+        self.unheard.discard(node)
         if node in self._absent:
             self._absent.remove(node)
             self._check_deserted()
@@ -371,7 +376,9 @@ class QueueLeader:
 
     def give_up(self, node: int) -> None:
         """``node`` does not say what its consumers hold: others may get it, marked as redelivered."""
-        self._awaited.discard(node)
+        if node in self._awaited:
+            self._awaited.remove(node)
+            self.unheard.add(node)
 
     def _drop_requests(self, unwanted: Callable[[int, Request], bool]) -> None:
         """Forget requests that nobody waits for any more, wherever they wait."""
@@ -1001,7 +1008,7 @@ class QueueLeader:
         holds = self.limits.holds
         more = not holds and dispatcher.wants() and self._hand_out()
         done = not more and not holds and not (dispatcher.wants() and dispatcher.blocked_by_watermark())
-        more |= self.limits.end(done, self.consumers)
+        more |= self.limits.end(done, self.consumers + len(self._absent) + len(self.unheard))
         if self.limits.outlived:
             self.close(Reason.EXPIRED)
         if self._gets and not holds:

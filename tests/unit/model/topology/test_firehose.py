@@ -68,7 +68,10 @@ def test_copies_are_not_copied(cluster: Cluster, client: Client) -> None:
     def link(info: QueueInfo) -> QueueLink:
         return cast(
             QueueLink,
-            SimpleNamespace(add=lambda sink, tag, route, header, body: added.append(split_route(route))),
+            SimpleNamespace(
+                is_congested=False,
+                add=lambda sink, tag, route, header, body: added.append(split_route(route)),
+            ),
         )
 
     firehose = Firehose("node1", cluster.metadata, link)
