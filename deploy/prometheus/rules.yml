@@ -267,6 +267,16 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} of {{ $labels.cluster }} takes {{ $value | humanizeDuration }} to confirm a write."
           runbook_url: https://mq.example.org/runbooks/fsync-slow/
+      - alert: MqconsoleLinkBroken
+        expr: mqconsole_node_broken_links > 0
+        for: 10s
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+          rule: link-broken
+        annotations:
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} cannot reach another node directly."
+          runbook_url: https://mq.example.org/runbooks/link-broken/
       - alert: MqconsoleClockSkew
         expr: mqconsole_node_clock_skew_seconds > 1
         for: 30s

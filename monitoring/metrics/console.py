@@ -29,6 +29,7 @@ _MEASURED: Final = {
         ("archive_lag", "archive_lag_seconds", "Time that the archive is behind", 1),
     ),
     "node": (
+        ("broken_links", "node_broken_links", "Peers that the node reaches only through a relay", 1),
         ("clock_skew", "node_clock_skew_seconds", "Difference of the node's clock to the console's", 1),
         (
             "certificate_days",

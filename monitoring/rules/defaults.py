@@ -180,6 +180,12 @@ _DEFAULTS: Final = (
         said=_("The disk of {subject} takes {value} to confirm a write."),
     ),
     _default(
+        "link-broken", "node", "broken_links", threshold=0, duration=10, keep_firing=30,
+        name=_("Link between nodes is broken"),
+        description=_("Two nodes cannot reach each other directly. A third node relays their traffic."),
+        said=_("{subject} cannot reach another node directly."),
+    ),
+    _default(
         "clock-skew", "node", "clock_skew", threshold=1, clear_threshold=0.5, duration=30,
         keep_firing=MINUTE, name=_("Clock skew"),
         description=_("A node's clock is off: times of life, "

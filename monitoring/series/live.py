@@ -145,6 +145,7 @@ def node_values(node: Node) -> Values:
         "fsync_ms": node.fsync_ms,
         "loop_delay_ms": node.loop_delay_ms,
         "cpu": node.cpu,
+        "broken_links": len(node.relayed),
         "certificate_days": node.certificate_days,
         "clock_skew": None if node.clock_skew is None else abs(node.clock_skew),
     }

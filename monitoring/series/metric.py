@@ -88,6 +88,7 @@ _METRICS: Final = (
     Metric(44, "alarm", _("Short of memory or disk space"), "flag", _NODE),
     Metric(45, "clock_skew", _("Clock skew"), "seconds", _NODE),
     Metric(46, "certificate_days", _("Certificate valid for"), "days", _NODE, worst="min"),
+    Metric(47, "broken_links", _("Broken links"), "count", _NODE),
     Metric(60, "answers", _("Answers"), "flag", _CLUSTER, worst="min"),
     Metric(61, "nodes", _("Nodes"), "count", _CLUSTER),
     Metric(62, "nodes_running", _("Nodes that run"), "count", _CLUSTER, worst="min"),

@@ -72,6 +72,7 @@ _WAYS: Final = {
     "archive-behind": (_BACKUPS,),
     "fsync-slow": (_NODE, _Way(_("Drain…"), "node-drain", of_subject=True, act=True)),
     "clock-skew": (_NODE,),
+    "link-broken": (_NODE,),
     "notifications-stuck": (_Way(_("All channels"), "alert-channels"),),
 }
 """By a rule's slug."""

@@ -70,7 +70,7 @@ def texts(busy: FakeCluster, row: Cluster) -> list[str]:
     """All that can be asked for, of a cluster of which everything is known."""
     for kind, name, values in (
         ("cluster", "", dict.fromkeys(LATER, 1.0)),
-        ("node", "node1", {"clock_skew": 0.1, "certificate_days": 30.0}),
+        ("node", "node1", {"broken_links": 0.0, "clock_skew": 0.1, "certificate_days": 30.0}),
     ):
         columns = Columns()
         columns.put(name, values)
