@@ -73,6 +73,11 @@ def test_a_node() -> None:
     assert node_values(replace(NODE, state="down")) == {"up": 0.0}
 
 
+def test_relayed_peers_count_as_broken_links() -> None:
+    assert node_values(NODE)["broken_links"] == 0.0
+    assert node_values(replace(NODE, relayed={"node3": "node2"}))["broken_links"] == 1.0
+
+
 def test_a_clock_that_is_off_either_way_is_told() -> None:
     made = values(nodes(0.0, -30.0, 0.1), [])
     assert [made[Subject("node", f"node{n}")]["clock_skew"] for n in (1, 2, 3)] == [0.0, 30.0, 0.1]
