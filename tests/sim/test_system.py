@@ -44,6 +44,10 @@ def test_client_histories_match_the_model(scenario: str, seed: int) -> None:
     live("--workload", "history", "--scenario", scenario, "--seed", str(seed))
 
 
+def test_a_delete_on_a_lagging_node_reaches_the_redeclared_queue() -> None:
+    live("--workload", "history", "--seed", "500340")
+
+
 def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:
     def run(*seeds: str) -> list[str]:
         output = live("--workload", "history", "--scenario", "mixed", *seeds)

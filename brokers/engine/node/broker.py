@@ -478,16 +478,22 @@ class NodeBroker:
         is_current = can_decide()
         decision = decide(self._metadata, context, method)
         if is_current:
-            if (
-                has_awaited_log
-                or not _reports_existence(method, decision)
-                or (is_applied := self._log_watch())()
+            catch_up = partial(again, has_awaited_log=True)
+            if not has_awaited_log and isinstance(method, m.QueueDelete) and _is_reply(decision):
+                # Another node may already have confirmed messages for a queue whose declaration is still on its
+                # way here. A command that matches no queue brings this node up to date.
+                barrier = commands.delete_queue(context.vhost, method.queue, METADATA_GROUP)
+                self._commit(request, barrier, lambda result: catch_up())
+            elif (
+                not has_awaited_log
+                and _reports_existence(method, decision)
+                and not (is_applied := self._log_watch())()
             ):
-                self._follow(request, self._if_queue_is_open(context, method, decision), again)
-            else:
                 # An undecided entry may remove what this answer would report as existing. Its client may have left.
                 request.wait_for(self._cluster)
-                self.requests.defer(request, is_applied, partial(again, has_awaited_log=True))
+                self.requests.defer(request, is_applied, catch_up)
+            else:
+                self._follow(request, self._if_queue_is_open(context, method, decision), again)
             return
         # The decision may be outdated. It only selects the error that a timeout is reported with.
         dependency = self._cluster
@@ -686,6 +692,10 @@ def _new_name(prefix: str) -> str:
 
 def _crashed(info: QueueInfo) -> AmqpError:
     return errors.not_found(f"queue '{info.name}' in vhost '{info.vhost}' has crashed and failed to restart")
+
+
+def _is_reply(decision: Decision) -> bool:
+    return not isinstance(decision, AskQueue | Commit | AmqpError)
 
 
 def _reports_existence(method: m.Method, decision: Decision) -> bool:

@@ -402,7 +402,8 @@ class QueueLink:
     def close(self, if_unused: bool, if_empty: EmptyCheck, done: Callable[[int | None, int], None]) -> int:
         """Close the queue for deletion if the conditions hold. Return a request number for ``withdraw``.
 
-        Calls ``done(ready, consumers)``; see ``messages.Answer``.
+        Calls ``done(ready, consumers)`` (see ``messages.Answer``), or ``done(None, 0)`` if the queue is deleted
+        before the request was sent.
         """
         return self._request(m.Close(self.group, self._next_request, if_unused, if_empty), done)
 
@@ -697,7 +698,8 @@ class QueueLink:
             done(None, 0)
         asks, self._asks = self._asks, {}
         for request in asks.values():
-            request.done(0 if isinstance(request.message, m.Close) else None, 0)
+            # A ``Close`` that was sent may be what deleted the queue, so it must not be repeated on a successor.
+            request.done(0 if isinstance(request.message, m.Close) and request.was_sent else None, 0)
         return gone
 
     _handlers: ClassVar[dict[type[Any], Callable[..., None]]] = {
