@@ -5,9 +5,8 @@ Queues, messages and nodes are not here: the cluster has them, ``brokers.live`` 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from functools import partial
 from typing import Any
 
 from django.conf import settings
@@ -19,10 +18,18 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from brokers import adapters
+from brokers.shared.authorization import (
+    READ,
+    Access,
+    Principal,
+    Requirement,
+    Resource,
+    authorize,
+    is_authorized,
+)
 from brokers.shared.encrypted_fields import EncryptedJSONField
 from brokers.shared.message_body import Schema
 from brokers.shared.name_fields import NameField, NamesField, TellingField
-from brokers.shared.name_pattern import EVERYTHING, matcher
 from brokers.shared.reach import WHOLE, Reach
 from brokers.signals import operations_moved
 
@@ -43,13 +50,16 @@ class ClusterQuerySet(models.QuerySet["Cluster"]):
     """Tells people only of clusters that their roles reach."""
 
     def reached_by(self, who: Any, permission: str, slug: str = "") -> list[Cluster]:
-        """Those (or the one called ``slug``) of which ``who`` reaches anything by ``permission``, each with its
-        ``reach``."""
+        """Return the clusters in which ``who``, a user or a ``Principal``, has ``permission`` for any queue.
+
+        Each row is bound to the principal. A ``slug`` restricts the result to that cluster.
+        """
+        principal = who if isinstance(who, Principal) else Principal(who)
         clusters: list[Cluster] = list(self.filter(slug=slug) if slug else self)
         for cluster in clusters:
-            cluster.all_reached = partial(self.reached_by, who, permission)
-            cluster.reach = cluster.reach_of(who, permission)
-            cluster.readable = cluster.reach_of(who, "brokers.read_messages")
+            cluster.principal = principal
+            cluster.reach = principal.scope(permission, cluster.slug)
+            cluster.readable = principal.scope(READ, cluster.slug)
         return [cluster for cluster in clusters if cluster.reach.parts]
 
 
@@ -72,8 +82,8 @@ class Cluster(models.Model):
     """What whoever this row was read for may see or act on. The console itself reaches everything."""
     readable: Reach = WHOLE
     """The queues of which they may also read the messages."""
-    all_reached: Callable[[], Iterable[Cluster]] | None = None
-    """The clusters of which they reach anything; None: all."""
+    principal: Principal | None = None
+    """The user that this row was loaded for by ``reached_by``. None stands for the console itself."""
 
     objects = ClusterQuerySet.as_manager()
 
@@ -96,10 +106,18 @@ class Cluster(models.Model):
         """The port to the cluster itself."""
         return adapters.connect(self.kind, self.settings)
 
+    def authorize(self, requirements: Iterable[Requirement]) -> None:
+        """Raise ``AccessDenied`` unless this row's principal meets ``requirements``."""
+        authorize(self.principal, self.slug, requirements)
+
+    def allows(self, requirements: Iterable[Requirement]) -> bool:
+        """Return whether this row's principal meets ``requirements``."""
+        return is_authorized(self.principal, self.slug, requirements)
+
     def others(self) -> list[Cluster]:
-        """The other clusters that whoever this row was read for reaches as a whole."""
-        reached = Cluster.objects.all() if self.all_reached is None else self.all_reached()
-        return [cluster for cluster in reached if cluster.pk != self.pk and cluster.reach.whole]
+        """Return the other clusters that this row's principal may operate in their entirety."""
+        others = Cluster.objects.exclude(pk=self.pk)
+        return [other for other in others if self.allows(Access(writes=(Resource(cluster=other.slug),)))]
 
     def complete_backups(self) -> models.QuerySet[Backup]:
         """Return finished backups, except partial ones and the demo's, which must not make data look protected."""
@@ -110,35 +128,6 @@ class Cluster(models.Model):
     def queues(self) -> list[adapters.base.Queue]:
         """The queues within ``reach``, as the cluster tells them now. Raises ``ClusterError``."""
         return [queue for queue in self.adapter().snapshot().queues if self.reach.has(*queue.key)]
-
-    def reach_of(self, who: Any, permission: str) -> Reach:
-        """How far ``permission`` reaches here: as far as the roles of ``who`` that give it do, taken together."""
-        if not who.is_active or not who.has_perm(permission):
-            return Reach()
-        if who.is_superuser or permission in who.get_user_permissions():
-            return WHOLE
-        limits = _limits_of(who).get(permission, ())
-        return Reach(
-            frozenset((vhosts, queues) for slugs, vhosts, queues in limits if matcher(slugs)(self.slug))
-        )
-
-
-def _limits_of(who: Any) -> dict[str, set[tuple[str, str, str]]]:
-    """For each permission that roles give: the limits of these. Read once a request, as permissions are."""
-    found: dict[str, set[tuple[str, str, str]]] | None = getattr(who, "_role_limits", None)
-    if found is None:
-        found = who._role_limits = {}
-        rows = who.groups.values_list(
-            "permissions__content_type__app_label",
-            "permissions__codename",
-            "limit__clusters",
-            "limit__vhosts",
-            "limit__queues",
-        )
-        for app, name, *limit in rows:
-            clusters, vhosts, queues = (EVERYTHING if pattern is None else pattern for pattern in limit)
-            found.setdefault(f"{app}.{name}", set()).add((clusters, vhosts, queues))
-    return found
 
 
 class OperationQuerySet(models.QuerySet["Operation"]):
@@ -259,13 +248,6 @@ class Operation(models.Model):
             return self.PARTIAL
         died_again = self.result.get("came_back") or self.result.get("elsewhere")
         return "died-again" if self.state == self.State.DONE and died_again else self.state
-
-    @property
-    def readable_result(self) -> dict[str, Any]:
-        """``result``, without messages that whoever its cluster was read for may not read."""
-        if self.cluster.readable.has(self.params.get("vhost", ""), self.params.get("name", "")):
-            return dict(self.result)
-        return {name: value for name, value in self.result.items() if name != "originals"}
 
     @property
     def seconds(self) -> float | None:

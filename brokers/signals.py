@@ -8,4 +8,5 @@ operations_moved = Signal()
 acted = Signal()
 """Somebody did what is no operation: took an export, invited a machine, changed what is watched for or who is told.
 ``kind`` ("alerts.acknowledged"), ``subject``, perhaps ``cluster`` (its slug), ``operation`` (its number) and
-``details``; in the transaction that changed it. The audit listens."""
+``details``; in the transaction that changed it. ``user`` names the actor outside an HTTP request. The audit
+listens."""

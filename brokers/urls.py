@@ -73,7 +73,7 @@ from brokers.views.operations import (
     OperationsExportView,
     OperationsPage,
 )
-from brokers.views.overview import OverviewPage, home
+from brokers.views.overview import HomeView, OverviewPage
 from brokers.views.queue_acts import (
     DeclareQueueView,
     DeleteQueueView,
@@ -277,6 +277,6 @@ _cluster_pages = [
 ]
 
 urlpatterns = [
-    path("", home, name="home"),
+    path("", HomeView.as_view(), name="home"),
     path("clusters/<slug:cluster>/", include(_cluster_pages)),
 ]

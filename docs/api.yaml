@@ -79,6 +79,8 @@ paths:
         What can't be taken back, and what changes who is let in, how long things are kept or how a cluster is
         protected, needs the scope admin, and the owner's password given to /proof shortly before. A request that
         is sent again with the same Idempotency-Key begins nothing: it gets the operation of the first one.
+        Reusing a key for another operation type or cluster returns 422. A dry run needs the same permissions as the
+        operation.
       parameters:
         - {name: Idempotency-Key, in: header, schema: {type: string, maxLength: 64}}
       requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Begin"}}}}

@@ -11,7 +11,8 @@ from monitoring.views import health
 from mqconsole.api.metrics import DetailedMetricsView, MetricsView, ObjectMetricsView
 from mqconsole.audit.page import AuditExportView, AuditPage, AuditVerifyView
 from mqconsole.frame.preferences import preferences
-from mqconsole.frame.styleguide import styleguide
+from mqconsole.frame.styleguide import StyleguideView
+from mqconsole.people.declared_access import any_signed_in_user
 from mqconsole.people.login import ConsoleLoginView, NewPasswordView, PasswordView, ProofView
 from mqconsole.people.profile import ProfileView
 from mqconsole.people.settings_people import PeoplePage, PersonView
@@ -44,21 +45,23 @@ urlpatterns = [
         RevokeAnyTokenView.as_view(),
         name="settings-token-revoke",
     ),
-    path("account/", ProfileView.as_view(), name="profile"),
+    any_signed_in_user(path("account/", ProfileView.as_view(), name="profile")),
     path("login/", ConsoleLoginView.as_view(), name="login"),
     path("login/", ConsoleLoginView.as_view(), name="account_login"),  # as allauth calls it
     path("login/", ConsoleLoginView.as_view(), name="socialaccount_login_cancelled"),  # likewise
     path("login/", ConsoleLoginView.as_view(), name="account_inactive"),  # likewise
     path("login/oidc/<slug:provider_id>/login/", sso.login, name="openid_connect_login"),
     path("login/oidc/<slug:provider_id>/login/callback/", sso.callback, name="openid_connect_callback"),
-    path("account/proof/", ProofView.as_view(), name="account_reauthenticate"),
-    path("account/second-factor/", include("allauth.mfa.urls")),
-    path("logout/", LogoutView.as_view(), name="logout"),
-    path("account/password/", PasswordView.as_view(), name="password-change"),
+    any_signed_in_user(path("account/proof/", ProofView.as_view(), name="account_reauthenticate")),
+    any_signed_in_user(path("account/second-factor/", include("allauth.mfa.urls"))),
+    any_signed_in_user(path("logout/", LogoutView.as_view(), name="logout")),
+    any_signed_in_user(path("account/password/", PasswordView.as_view(), name="password-change")),
     path("account/reset/<uidb64>/<token>/", NewPasswordView.as_view(), name="password-reset-confirm"),
-    path("account/tokens/", TokensView.as_view(), name="tokens"),
-    path("account/tokens/<int:pk>/revoke/", RevokeTokenView.as_view(), name="token-revoke"),
-    path("styleguide/", styleguide, name="styleguide"),
+    any_signed_in_user(path("account/tokens/", TokensView.as_view(), name="tokens")),
+    any_signed_in_user(
+        path("account/tokens/<int:pk>/revoke/", RevokeTokenView.as_view(), name="token-revoke")
+    ),
+    path("styleguide/", StyleguideView.as_view(), name="styleguide"),
     path("preferences/", login_not_required(preferences), name="preferences"),
     path("api/v1/", include("mqconsole.api.urls")),
     path("metrics", MetricsView.as_view(), name="metrics"),

@@ -28,3 +28,10 @@ def path_of(pattern: URLPattern, names: Mapping[str, Any], values: Mapping[str, 
         return values.get(name, 1 if type(converter).__name__ == "IntConverter" else "hello")
 
     return reverse(str(pattern.name), kwargs={name: value(name, c) for name, c in names.items()})
+
+
+def permissions_of(view: Any) -> set[str]:
+    """Return the permissions that a view class declares."""
+    if hasattr(view, "requirements"):
+        return {permission for permission, _resource in view.requirements()}
+    return {view.permission_required} if hasattr(view, "permission_required") else set()

@@ -56,6 +56,13 @@ class Onward:
     exchange: str | None = None
     key: str | None = None
     queue: str | None = None
+    allowed_origins: frozenset[str] | None = None
+    """The only queues that messages may be returned to, or None for any. Other messages stay where they are."""
+
+    @property
+    def is_return(self) -> bool:
+        """True if messages go back to the queue in which they died."""
+        return self.exchange is None and self.queue is None
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,8 +71,8 @@ class Page:
     template: ClassVar[str]
     section: ClassVar[str]
     """Which entry of the navigation is the current one."""
-    permission: ClassVar[str] = "brokers.view_cluster"
-    """Who has it may see the page."""
+    permission: ClassVar[str] = ""
+    """The permission to see the page. A page that leaves this empty is denied to all users."""
     obeys_limits: ClassVar[bool] = False
     """Whether it shows nothing beyond ``cluster.reach``: if so it is also for those who reach only some queues."""
     needs: ClassVar[Capability | None] = None
@@ -102,6 +102,10 @@ class Page:
     def clean(self, query: QueryDict) -> dict[str, str]:
         """The query's parameters that the page knows, defaults left out. What it doesn't know is ignored."""
         return {}
+
+    def disclosed_queue(self) -> QueueKey | None:
+        """Return the queue whose message contents the page shows to this user, if any, for the audit log."""
+        return None
 
     @property
     def address(self) -> str:

@@ -7,13 +7,14 @@ from importlib import import_module
 from pkgutil import iter_modules
 from typing import Final
 
-from django.core.exceptions import PermissionDenied
 from django.db.models import QuerySet
 
+from brokers.adapters.base import QueueKey
 from brokers.models import Cluster, Operation
 from brokers.operations import counted
-from brokers.operations.base import Kind, Params
+from brokers.operations.base import Kind
 from brokers.operations.bulk import Many, SeveralKind
+from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement, Resource, covers
 from brokers.shared.translatable import gettext, gettext_noop
 
 KINDS: dict[str, Kind] = {}
@@ -28,10 +29,6 @@ def _defined(kind: type[Kind] = Kind) -> Iterator[Kind]:
     for special in kind.__subclasses__():
         yield from _defined(special)
 
-
-for _module in iter_modules(__path__):
-    import_module(f"{__name__}.{_module.name}")
-KINDS.update(sorted({kind.name: kind for kind in _defined()}.items()))
 
 TARGETS: Final = {
     gettext_noop("the cluster"),
@@ -49,20 +46,38 @@ LOOKED_AT: Final = 2000
 
 
 def operations_of(cluster: Cluster) -> QuerySet[Operation]:
-    """What was done to ``cluster``, as far as ``cluster.reach`` lets one know of it. Newest first."""
-    found = cluster.operations.all()
+    """Return the operations whose resources all lie within ``cluster.reach``, newest first."""
+    operations = cluster.operations.all()
     if cluster.reach.whole:
-        return found
-    newest = found.values_list("pk", "kind", "params")[:LOOKED_AT]
-    return found.filter(pk__in=[pk for pk, kind, params in newest if _within_reach(cluster, kind, params)])
+        return operations
+    on_queues = [name for name, kind in KINDS.items() if SELECTED_QUEUES in kind.access.writes]
+    newest = operations.filter(kind__in=on_queues).only("cluster", "kind", "params")[:LOOKED_AT]
+    visible = [
+        operation.pk
+        for operation in newest
+        if all(covers(cluster.reach, resource) for _permission, resource in requirements_of(operation))
+    ]
+    return operations.filter(pk__in=visible)
 
 
-def _within_reach(cluster: Cluster, kind: str, params: Params) -> bool:
+def requirements_of(operation: Operation) -> list[Requirement]:
+    """Return what a user needs in order to control a stored operation or to receive its output."""
     try:
-        KINDS[kind].check_reach(cluster, params)
-    except (PermissionDenied, KeyError):  # of a kind, or with parameters, of another version of the console
-        return False
-    return True
+        return KINDS[operation.kind].requirements(operation.cluster, operation.params)
+    except KeyError:
+        # Another release stored this type or these parameters, so the resources are unknown.
+        return list(Access(reads=(CLUSTER,), writes=(CLUSTER,)))
+
+
+def edited_queue(cluster: Cluster, operation: Operation) -> QueueKey | None:
+    """Return the queue of a message that ``operation`` edited, if the principal of ``cluster`` may read it.
+
+    The original of an edited message, ``result["originals"]``, is the only message content in a stored result.
+    """
+    if not operation.params.get("edit"):
+        return None
+    queue = (operation.params["vhost"], operation.params["name"])
+    return queue if cluster.allows(Access(reads=(Resource(queue),))) else None
 
 
 def target_in_words(target: str) -> str:
@@ -78,3 +93,9 @@ def title_of(name: str) -> str:
     """What people call a kind of operation, also one that only another version of the console knows."""
     known = KINDS.get(name)
     return name.replace("-", " ").capitalize() if known is None else str(known.title)
+
+
+# Last, because the modules import the functions above.
+for _module in iter_modules(__path__):
+    import_module(f"{__name__}.{_module.name}")
+KINDS.update(sorted({kind.name: kind for kind in _defined()}.items()))

@@ -26,9 +26,26 @@ from brokers.backups.selection import BackupScope, words_of
 from brokers.backups.store import Store
 from brokers.backups.writer import BackupWriter, left_out
 from brokers.operations import counted
-from brokers.operations.base import Impossible, Job, Kind, LongKind, Params, Plan, Report, Step, refuse
+from brokers.operations.base import (
+    WRITES_CLUSTER,
+    Impossible,
+    Job,
+    Kind,
+    LongKind,
+    Params,
+    Plan,
+    Report,
+    Step,
+    refuse,
+)
 from brokers.operations.parameters import KEYS, TEXTS, optional, takes
 from brokers.operations.placement import cannot, example, some
+from brokers.shared.authorization import (
+    ALL_CLUSTERS,
+    CLUSTER,
+    Access,
+    Resource,
+)
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext, gettext_lazy, joined, ngettext
 from brokers.shared.translatable import gettext as _
@@ -44,6 +61,7 @@ class BackUp(LongKind):
 
     name: ClassVar[str] = "backup"
     title = gettext_lazy("Backup")
+    access = WRITES_CLUSTER
     parameters = takes(queues=optional(KEYS))
     unit: ClassVar[str] = "bytes"
 
@@ -173,6 +191,17 @@ class BackUp(LongKind):
         return with_partial_notice(text, result)
 
 
+def owner_of_backup(row: models.Cluster, name: str) -> Resource:
+    """Return the cluster that the backup ``name`` belongs to, relative to ``row``.
+
+    All clusters share one store, so a backup that the console does not list may come from any of them.
+    """
+    slug = models.Backup.objects.filter(name=name).values_list("cluster__slug", flat=True).first()
+    if slug is None:
+        return ALL_CLUSTERS
+    return CLUSTER if slug == row.slug else Resource(cluster=slug)
+
+
 def partial_fields(unavailable: Sequence[SourceKey]) -> dict[str, Any]:
     """Return the result fields of an operation that creates or uses a backup without the ``unavailable`` queues."""
     return {"partial": bool(unavailable), "unavailable": [list(key) for key in unavailable]}
@@ -236,6 +265,7 @@ class AdoptBackups(Kind):
 
     name: ClassVar[str] = "adopt-backups"
     title = gettext_lazy("Adopt backups")
+    access = Access(reads=(ALL_CLUSTERS,), writes=(ALL_CLUSTERS,))  # the store is shared by all clusters
     parameters = takes(backups=TEXTS)
 
     def target(self, params: Params) -> str:
@@ -306,6 +336,7 @@ class Recovery(LongKind):
 
     name: ClassVar[str] = "recovery"
     title = gettext_lazy("Recovery")
+    access = WRITES_CLUSTER
     unit: ClassVar[str] = ""
 
     def target(self, params: Params) -> str:

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field
 from functools import wraps
-from typing import Any, ClassVar, Final
+from itertools import chain
+from typing import Any, ClassVar, Final, final
 
-from django.core.exceptions import PermissionDenied
 from django.utils.functional import Promise
 
 from brokers import models
@@ -23,15 +23,24 @@ from brokers.adapters.base import (
     QueueKey,
     Refused,
 )
+from brokers.adapters.messages import Message
+from brokers.message_audit import record_message_access
 from brokers.operations.parameters import TEXT, Schema, takes
 from brokers.shared import trace_context
+from brokers.shared.authorization import (
+    CLUSTER,
+    SELECTED_QUEUES,
+    Access,
+    Requirement,
+)
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 
-OPERATE: Final = "brokers.operate_cluster"
-"""The permission to change what a cluster does."""
-MANAGE: Final = "people.change_user"
-"""The permission to say who is let in, and how long things are kept."""
+READS_QUEUES: Final = Access(reads=(SELECTED_QUEUES,))
+WRITES_QUEUES: Final = Access(writes=(SELECTED_QUEUES,))
+READS_CLUSTER: Final = Access(reads=(CLUSTER,))
+WRITES_CLUSTER: Final = Access(writes=(CLUSTER,))
+ADMINISTERS_CLUSTER: Final = Access(administers=(CLUSTER,))
 QUEUE: Final = takes(vhost=TEXT, name=TEXT)
 
 Params = Mapping[str, Any]
@@ -53,10 +62,12 @@ class Plan:
     params: Mapping[str, Any] = field(default_factory=dict)
     """The parameters with what was left to choice filled in."""
     refusal: str = ""
+    messages: Sequence[Message] = ()
+    """A sample of the affected messages for the dialog. It is not stored."""
 
     def as_json(self) -> dict[str, Any]:
         """As it is kept with the operation."""
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if name != "messages"}
 
 
 class Impossible(Refused):
@@ -72,21 +83,36 @@ def refuse(why: str) -> None:
 Planning = Callable[[Any, models.Cluster, Cluster, Mapping[str, Any]], Plan]
 
 
-def _traced(plan: Planning) -> Planning:
+def _checked(plan: Planning) -> Planning:
+    """Wrap ``plan`` so that every call opens a tracing span and is authorized.
+
+    The request is authorized before the cluster is queried, and again with the parameters that the plan resolved.
+    """
+
     @wraps(plan)
-    def traced(self: Any, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
+    def checked(self: Any, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         with trace_context.span(
             f"plan {self.name}", operation__kind=self.name, mqconsole__cluster=row.slug
         ) as span:
-            self.check_reach(row, params)
+            row.authorize(self.requirements(row, params))
+            if is_search(params):
+                record_message_access(row, "searched", (params["vhost"], params["name"]), preview=self.name)
             try:
                 refuse(cluster.refusals.get(self.needs, ""))
-                return plan(self, row, cluster, params)
+                result = plan(self, row, cluster, params)
             except Impossible as error:
                 span.set(refusal=str(error))
                 return Plan(refusal=str(error))
+            if not result.refusal:
+                row.authorize(self.requirements(row, result.params))
+            return result
 
-    return traced
+    return checked
+
+
+def is_search(params: Params) -> bool:
+    """Return whether ``params`` select messages by content, so that even the number of matches reveals it."""
+    return bool(params.get("search") or params.get("headers"))
 
 
 class Kind(ABC):
@@ -99,7 +125,8 @@ class Kind(ABC):
     """What programs may give it; None for one that only people begin, who choose by looking."""
     secret_parameter: ClassVar[str] = ""
     """The parameter that is handed over in memory and never written down, if any: see ``with_secret``."""
-    permission: ClassVar[str] = OPERATE
+    access: ClassVar[Access] = Access()
+    """The resources that every run uses. An operation that leaves this empty is denied to all users."""
     needs: ClassVar[Capability | None] = None
     """What the cluster must be able to do; where it can't, its reason is the plan's refusal."""
     irreversible: ClassVar[bool] = False
@@ -110,10 +137,9 @@ class Kind(ABC):
     """What is said when it is done, with what the result has; ``summary``, where there is more to it."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Whoever has a plan made: its making is told to traces, and nobody learns of queues beyond their reach."""
         super().__init_subclass__(**kwargs)
         if "plan" in cls.__dict__:
-            cls.plan = _traced(cls.plan)  # type: ignore[assignment,method-assign]  # it takes the same
+            cls.plan = _checked(cls.plan)  # type: ignore[assignment,method-assign]  # it takes the same
 
     def target(self, params: Params) -> str:
         """What it is done to. The same is never done twice to the same target at once."""
@@ -123,27 +149,24 @@ class Kind(ABC):
         """Whether that can't be taken back with these parameters."""
         return self.irreversible
 
-    def right(self, params: Params) -> str:
-        """The permission that it takes with these parameters, those of a plan."""
-        return self.permission
+    def queues(self, params: Params) -> Sequence[QueueKey]:
+        """Return the queues that ``SELECTED_QUEUES`` stands for in this operation's declarations."""
+        return ()
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
-        """All queues that it touches. None: it may be any, so it takes who reaches the whole cluster."""
-        return None
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        """Yield the resources that these parameters add to ``access``, such as the destinations of messages."""
+        return iter(())
 
-    def check_reach(self, row: models.Cluster, params: Params) -> None:
-        """Raises ``PermissionDenied`` when it touches more than ``row.reach``.
-
-        Also when it chooses messages by what they hold and that may not be read: their number would tell it.
-        """
-        asks = params.get("search") or params.get("headers")
-        if asks and not row.readable.has(params["vhost"], params["name"]):
-            raise PermissionDenied
-        if row.reach.whole:
-            return
+    @final
+    def requirements(self, row: models.Cluster, params: Params) -> list[Requirement]:
+        """Return everything that a user needs in order to plan, run or control this operation on ``row``."""
+        if not any(self.access):
+            return []
+        declared = [self.access, *self.extra_access(row, params)]
+        if is_search(params):
+            declared.append(READS_QUEUES)
         queues = self.queues(params)
-        if not queues or not all(row.reach.has(*key) for key in queues):
-            raise PermissionDenied
+        return [resolved for required in chain(*declared) for resolved in required.resolve(queues)]
 
     def at_scale(self, params: Params) -> Kind:
         """The operation that does what was planned, by its ``params``: a worker takes over what is long."""
@@ -165,7 +188,7 @@ class Kind(ABC):
 class AccessKind(Kind):
     """An operation on who may do what in a broker."""
 
-    permission = MANAGE
+    access = ADMINISTERS_CLUSTER
     needs: ClassVar[Capability | None] = "administer"
     irreversible = True
 
@@ -174,14 +197,12 @@ class QueueKind(Kind):
     """An operation on one queue. Parameters: ``QUEUE``, perhaps with others."""
 
     parameters = QUEUE
-    stays_there: ClassVar[bool] = False
-    """Whether it touches no other queue."""
 
     def target(self, params: Params) -> str:
         return queue_name(params["vhost"], params["name"])
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
-        return [(params["vhost"], params["name"])] if self.stays_there else None
+    def queues(self, params: Params) -> Sequence[QueueKey]:
+        return [(params["vhost"], params["name"])]
 
 
 LATER: Final = (ClusterUnavailable, OutcomeUnknown, NotNow)

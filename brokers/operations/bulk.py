@@ -13,7 +13,20 @@ from django.utils.functional import Promise
 from brokers import models
 from brokers.adapters.base import Cluster, ClusterError, NotFound, Queue, QueueKey, Refused
 from brokers.operations import counted
-from brokers.operations.base import LATER, Job, Kind, LongKind, Params, Plan, Report, Step
+from brokers.operations.base import (
+    LATER,
+    WRITES_QUEUES,
+    Job,
+    Kind,
+    LongKind,
+    Params,
+    Plan,
+    Report,
+    Step,
+)
+from brokers.shared.authorization import (
+    Access,
+)
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import ngettext
@@ -26,18 +39,20 @@ TURN: Final = 1.0
 """Seconds after which a worker writes down what it has done."""
 NAMED: Final = 20
 """How many of the queues that did not go its result names."""
+MANY_SUFFIX: Final = "-many"
 
 
 class SeveralKind(Kind):
     """An operation that does the same to each of its ``queues``."""
 
+    access = WRITES_QUEUES
     doing: ClassVar[str | Promise]
     """What is being done, with %s for the queue's name."""
 
     def target(self, params: Params) -> str:
         return called([Queue(*key) for key in keys_of(params)])
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
+    def queues(self, params: Params) -> Sequence[QueueKey]:
         return keys_of(params)
 
     def at_scale(self, params: Params) -> Kind:
@@ -60,14 +75,18 @@ class Many(LongKind):
 
     def __init__(self, of: SeveralKind) -> None:
         self.of = of
-        self.name = f"{of.name}-many"  # type: ignore[misc]  # a kind of its own for each of those
+        self.name = of.name + MANY_SUFFIX  # type: ignore[misc]  # a kind of its own for each of those
         self.title = of.title  # type: ignore[misc]  # likewise
+        self.access = of.access  # type: ignore[misc]  # likewise
 
     def target(self, params: Params) -> str:
         return self.of.target(params)
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
+    def queues(self, params: Params) -> Sequence[QueueKey]:
         return self.of.queues(params)
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        return self.of.extra_access(row, params)
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         return self.of.plan(row, cluster, params)

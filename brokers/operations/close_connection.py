@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from brokers import models
 from brokers.adapters.base import Cluster
 from brokers.adapters.clients import Client
-from brokers.operations.base import Kind, Plan, Report
+from brokers.operations.base import WRITES_CLUSTER, Kind, Plan, Report
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
@@ -19,6 +19,7 @@ class CloseConnection(Kind):
 
     name: ClassVar[str] = "close-connection"
     title = gettext_lazy("Close connection")
+    access = WRITES_CLUSTER
     parameters = takes(connection=TEXT, reason=optional(TEXT, ""))
     done_to = "{connection}"
     irreversible = True

@@ -19,7 +19,14 @@ from brokers.demo import shop, traffic
 from brokers.operations import runner, worker
 from brokers.operations.access import vhost_of
 from brokers.operations.backup import BackUp
-from brokers.operations.base import MANAGE, Impossible, Kind, Plan, Report, refuse
+from brokers.operations.base import (
+    ADMINISTERS_CLUSTER,
+    Impossible,
+    Kind,
+    Plan,
+    Report,
+    refuse,
+)
 from brokers.operations.parameters import takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, joined
@@ -32,7 +39,7 @@ class DemoKind(Kind):
     """Base class of the demo operations. They create and delete a virtual host, so they are for administrators."""
 
     parameters = takes()
-    permission = MANAGE
+    access = ADMINISTERS_CLUSTER
     needs: ClassVar[Capability | None] = "demo"
 
 

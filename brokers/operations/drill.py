@@ -13,7 +13,16 @@ from brokers import models
 from brokers.adapters import VERSION
 from brokers.adapters.base import Cluster, Refused
 from brokers.operations import drill_stage as stages
-from brokers.operations.base import LATER, Job, LongKind, Params, Plan, Step, refuse
+from brokers.operations.base import (
+    LATER,
+    WRITES_CLUSTER,
+    Job,
+    LongKind,
+    Params,
+    Plan,
+    Step,
+    refuse,
+)
 from brokers.operations.drill_stage import DrillTarget, Fault, Moment
 from brokers.operations.evidence import Objective
 from brokers.operations.parameters import TEXT, optional, takes
@@ -33,6 +42,7 @@ class Drill(LongKind):
 
     name: ClassVar[str] = "drill"
     title = gettext_lazy("Drill")
+    access = WRITES_CLUSTER
     parameters = takes(
         fault=TEXT,
         scope=optional(TEXT, "queue"),

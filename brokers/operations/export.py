@@ -28,6 +28,10 @@ from brokers.models import Operation
 from brokers.operations.base import Impossible, Job, LongKind, Plan, QueueKind, Step
 from brokers.operations.redrive import MESSAGES, choose, chosen_of, how_many
 from brokers.operations.retention import kept
+from brokers.shared.authorization import (
+    SELECTED_QUEUES,
+    Access,
+)
 from brokers.shared.encrypted_fields import masked
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
@@ -46,8 +50,8 @@ class Export(QueueKind, LongKind):
 
     name: ClassVar[str] = "export"
     title = gettext_lazy("Export")
+    access = Access(reads=(SELECTED_QUEUES,), writes=(SELECTED_QUEUES,))
     parameters = MESSAGES
-    stays_there = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         queue, letters = cluster.queue(params["vhost"], params["name"]), cluster.dead_letters()

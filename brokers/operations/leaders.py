@@ -13,6 +13,8 @@ from brokers.adapters.base import Cluster, ClusterError, NotNow, Queue, Replica
 from brokers.adapters.nodes import Balance
 from brokers.operations.base import (
     QUEUE,
+    WRITES_CLUSTER,
+    WRITES_QUEUES,
     Impossible,
     Job,
     Kind,
@@ -46,8 +48,8 @@ class FailoverByCopies(QueueKind, LongKind):
 
     name: ClassVar[str] = "failover-by-copies"
     title = gettext_lazy("Failover")
+    access = WRITES_QUEUES
     said = gettext_noop("%(to)s leads now, after %(from)s, which has its copy back.")
-    stays_there = True
     unit: ClassVar[str] = ""
     goes_on = True  # a copy that was taken away stays away until somebody gives it back
 
@@ -180,8 +182,8 @@ class Failover(QueueKind):
 
     name: ClassVar[str] = "failover"
     title = gettext_lazy("Failover")
+    access = WRITES_QUEUES
     parameters = takes(**QUEUE, target=optional(TEXT))
-    stays_there = True
 
     def at_scale(self, params: Params) -> Kind:
         return FailoverByCopies() if "leader" in params else self
@@ -301,6 +303,7 @@ class Rebalance(LongKind):
 
     name: ClassVar[str] = "rebalance"
     title = gettext_lazy("Rebalance")
+    access = WRITES_CLUSTER
     needs = "rebalance"
     parameters = takes()
     unit: ClassVar[str] = "leaderships"
@@ -361,6 +364,7 @@ class AutomaticBalance(Kind):
 
     name: ClassVar[str] = "automatic-balance"
     title = gettext_lazy("Automatic balance")
+    access = WRITES_CLUSTER
     needs = "automatic_balance"
     parameters = takes(on=TRUTH)
 

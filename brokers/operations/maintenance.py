@@ -10,7 +10,17 @@ from typing import Any, ClassVar, Final
 from brokers import models
 from brokers.adapters.base import Change, Cluster, ClusterUnavailable, Node, Refused
 from brokers.adapters.nodes import Drain, Process
-from brokers.operations.base import Impossible, Job, Kind, LongKind, Plan, Report, Step, refuse
+from brokers.operations.base import (
+    WRITES_CLUSTER,
+    Impossible,
+    Job,
+    Kind,
+    LongKind,
+    Plan,
+    Report,
+    Step,
+    refuse,
+)
 from brokers.operations.parameters import TEXT, TRUTH, optional, takes
 from brokers.operations.placement import (
     LOOK,
@@ -36,6 +46,7 @@ class DrainNode(LongKind):
 
     name: ClassVar[str] = "drain"
     title = gettext_lazy("Drain")
+    access = WRITES_CLUSTER
     needs = "drain"
     parameters = takes(node=TEXT, clients=optional(TRUTH, False))
     done_to = "{node}"
@@ -93,6 +104,7 @@ class BringBack(Kind):
 
     name: ClassVar[str] = "undrain"
     title = gettext_lazy("Bring back")
+    access = WRITES_CLUSTER
     needs = "drain"
     parameters = takes(node=TEXT)
     done_to = "{node}"
@@ -220,6 +232,7 @@ class RestartNode(LongKind):
 
     name: ClassVar[str] = "restart"
     title = gettext_lazy("Restart")
+    access = WRITES_CLUSTER
     needs = "restart_node"
     parameters = takes(node=TEXT)
     done_to = "{node}"
@@ -305,6 +318,7 @@ class KillNode(Kind):
 
     name: ClassVar[str] = "kill"
     title = gettext_lazy("Forced restart")
+    access = WRITES_CLUSTER
     needs = "restart_node"
     parameters = takes(node=TEXT)
     done_to = "{node}"

@@ -13,7 +13,19 @@ from typing import Any, ClassVar, Final, NamedTuple
 from brokers import models
 from brokers.adapters.base import Change, Cluster, Node, NotFound, Queue
 from brokers.adapters.fault_domains import ENOUGH, FaultDomains, replica_nodes, wanted_replicas
-from brokers.operations.base import QUEUE, Impossible, Job, LongKind, Params, Plan, QueueKind, Step, refuse
+from brokers.operations.base import (
+    QUEUE,
+    WRITES_CLUSTER,
+    WRITES_QUEUES,
+    Impossible,
+    Job,
+    LongKind,
+    Params,
+    Plan,
+    QueueKind,
+    Step,
+    refuse,
+)
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import (
     LOOK,
@@ -41,9 +53,9 @@ class ReplicaChange(QueueKind, LongKind):
 
     name: ClassVar[str] = "replica-change"
     title = gettext_lazy("Replica change")
+    access = WRITES_QUEUES
     needs = "change_replicas"
     parameters = takes(**QUEUE, add=optional(TEXT), remove=optional(TEXT))
-    stays_there = True
     unit: ClassVar[str] = ""
 
     def destroys(self, params: Params) -> bool:
@@ -192,6 +204,7 @@ class AddNode(LongKind):
 
     name: ClassVar[str] = "add-node"
     title = gettext_lazy("Add node")
+    access = WRITES_CLUSTER
     said = gettext_noop("%(node)s runs and serves clients at %(amqp)s.")
     needs = "change_nodes"
     parameters = takes()
@@ -245,6 +258,7 @@ class RemoveNode(LongKind):
 
     name: ClassVar[str] = "remove-node"
     title = gettext_lazy("Remove node")
+    access = WRITES_CLUSTER
     needs = "change_nodes"
     parameters = takes(node=TEXT)
     done_to = "{node}"
@@ -464,6 +478,7 @@ class SpreadReplicas(LongKind):
 
     name: ClassVar[str] = "spread-replicas"
     title = gettext_lazy("Spread replicas")
+    access = WRITES_CLUSTER
     said = gettext_noop("Replicas added or moved: %(moved)s.")
     needs = "change_replicas"
     parameters = takes()
@@ -527,6 +542,7 @@ class OneNodeAMachine(LongKind):
 
     name: ClassVar[str] = "one-node-a-machine"
     title = gettext_lazy("Leave one node on each machine")
+    access = WRITES_CLUSTER
     parameters = takes()
     irreversible = True
     needs = "change_nodes"

@@ -20,7 +20,18 @@ from brokers.adapters.shovels import PREFIX, lasting
 from brokers.adapters.topology import RESERVED_PREFIX, Binding, Topology
 from brokers.backups.difference import Names, difference, listed
 from brokers.operations import counted
-from brokers.operations.base import MANAGE, QUEUE, Impossible, Job, LongKind, Plan, QueueKind, Step, refuse
+from brokers.operations.base import (
+    ADMINISTERS_CLUSTER,
+    QUEUE,
+    Impossible,
+    Job,
+    LongKind,
+    Params,
+    Plan,
+    QueueKind,
+    Step,
+    refuse,
+)
 from brokers.operations.move_plan import (
     Arrival,
     Users,
@@ -46,6 +57,7 @@ from brokers.operations.move_way import (
 )
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import some
+from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.naming import is_own, queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, joined, ngettext
@@ -60,6 +72,7 @@ class MoveQueue(QueueKind, LongKind):
 
     name: ClassVar[str] = "move-queue"
     title = gettext_lazy("Move to another cluster")
+    access = Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
     said = gettext_noop(
         "%(to)s is in %(cluster)s now. Nobody uses the old queue any more, and nothing is in it."
     )
@@ -71,6 +84,9 @@ class MoveQueue(QueueKind, LongKind):
     )
     unit = ""
     goes_on = True
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        yield Access(writes=(Resource(cluster=params["to_cluster"]),))
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         fixed = {
@@ -193,13 +209,16 @@ class MoveVHost(LongKind):
 
     name: ClassVar[str] = "move-vhost"
     title = gettext_lazy("Move a virtual host to another cluster")
+    access = ADMINISTERS_CLUSTER
     parameters = takes(
         vhost=TEXT, to_cluster=TEXT, type=optional({"type": "string", "enum": ["", *TYPES, None]}, "")
     )
     done_to = "{vhost}"
-    permission = MANAGE
     unit = ""
     goes_on = True
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        yield Access(administers=(Resource(cluster=params["to_cluster"]),))
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         vhost = params["vhost"]

@@ -14,7 +14,7 @@ from brokers.backups.archive import runner
 from brokers.backups.deletion import expired
 from brokers.backups.store import Store
 from brokers.models import Archive, BackupSchedule
-from brokers.operations.base import Impossible, Kind, Plan, Report
+from brokers.operations.base import WRITES_CLUSTER, Impossible, Kind, Plan, Report
 from brokers.operations.parameters import NUMBER, TEXT, TRUTH, optional, takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
@@ -37,6 +37,7 @@ class SetBackupSchedule(Kind):
 
     name: ClassVar[str] = "set-backup-schedule"
     title = gettext_lazy("Set backup schedule")
+    access = WRITES_CLUSTER
     parameters = takes(
         enabled=optional(TRUTH),
         due=optional(TEXT),
@@ -150,6 +151,7 @@ class SetArchive(Kind):
 
     name: ClassVar[str] = "set-archive"
     title = gettext_lazy("Set archive")
+    access = WRITES_CLUSTER
     parameters = takes(
         enabled=optional(TRUTH),
         new=optional(TRUTH, False),

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, NotNow, QueueKey, Refused
-from brokers.operations.base import Kind, Params, Plan, Report
+from brokers.operations.base import (
+    WRITES_CLUSTER,
+    WRITES_QUEUES,
+    Kind,
+    Params,
+    Plan,
+    Report,
+)
 from brokers.operations.parameters import LONG_TEXT, OBJECT, TEXT, optional, takes
+from brokers.operations.routing_access import has_routing_headers
+from brokers.shared.authorization import (
+    Access,
+)
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
@@ -23,6 +34,7 @@ class PublishMessage(Kind):
 
     name: ClassVar[str] = "publish"
     title = gettext_lazy("Publish")
+    access = WRITES_QUEUES
     needs = "publish"
     parameters = takes(
         vhost=TEXT,
@@ -37,12 +49,13 @@ class PublishMessage(Kind):
             return queue_name(params["vhost"], params["name"])
         return str(params["exchange"] or params["routing_key"])
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
-        """The default exchange brings it into the queue that its key names, and into those that CC and BCC name."""
-        headers = params["properties"].get("headers") or {}
-        if params["exchange"] or {"CC", "BCC"} & headers.keys():
-            return None
-        return [(params["vhost"], params["routing_key"])]
+    def queues(self, params: Params) -> Sequence[QueueKey]:
+        # The default exchange routes to the queue that the key names. Bindings of other exchanges can change.
+        return () if params["exchange"] else [(params["vhost"], params["routing_key"])]
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        if has_routing_headers(params["properties"]):
+            yield WRITES_CLUSTER
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         headers = params["properties"].get("headers") or {}

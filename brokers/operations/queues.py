@@ -11,7 +11,16 @@ from brokers.adapters.base import Cluster, NotFound, Queue, QueueKey, Refused
 from brokers.adapters.histories import Histories
 from brokers.adapters.listing import Query
 from brokers.operations import counted
-from brokers.operations.base import QUEUE, Impossible, Plan, QueueKind, Report
+from brokers.operations.base import (
+    QUEUE,
+    READS_QUEUES,
+    WRITES_CLUSTER,
+    Impossible,
+    Params,
+    Plan,
+    QueueKind,
+    Report,
+)
 from brokers.operations.bulk import (
     SeveralKind,
     basis_of,
@@ -25,6 +34,8 @@ from brokers.operations.bulk import (
 )
 from brokers.operations.parameters import KEYS, OBJECT, TEXT, TRUTH, optional, takes
 from brokers.operations.placement import candidates_of, example
+from brokers.operations.routing_access import forwards_messages
+from brokers.shared.authorization import Access
 from brokers.shared.naming import is_own, queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
@@ -36,6 +47,7 @@ class DeclareQueue(QueueKind):
 
     name: ClassVar[str] = "declare-queue"
     title = gettext_lazy("Declare queue")
+    access = WRITES_CLUSTER
     needs = "change_topology"
     parameters = takes(
         **QUEUE,
@@ -43,6 +55,10 @@ class DeclareQueue(QueueKind):
         auto_delete=optional(TRUTH, False),
         arguments=optional(OBJECT, {}),
     )
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        if forwards_messages(params.get("arguments")):
+            yield READS_QUEUES
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         try:

@@ -5,20 +5,21 @@ from __future__ import annotations
 import secrets
 import time
 from collections import Counter
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
-from django.core.exceptions import PermissionDenied
-
 from brokers import models
-from brokers.adapters.base import Cluster, ClusterError, NotFound, QueueKey
+from brokers.adapters.base import Cluster, ClusterError, NotFound
 from brokers.adapters.dead_letters import EVERYTHING, RUN, Chosen, DeadLetters, Onward
 from brokers.operations import counted
 from brokers.operations.base import (
     LATER,
     QUEUE,
+    READS_QUEUES,
+    WRITES_CLUSTER,
+    WRITES_QUEUES,
     Impossible,
     Job,
     LongKind,
@@ -29,6 +30,13 @@ from brokers.operations.base import (
     refuse,
 )
 from brokers.operations.parameters import LONG_TEXT, NUMBER, NUMBERS, TEXT, TEXTS, optional, takes
+from brokers.operations.routing_access import has_routing_headers
+from brokers.shared.authorization import (
+    CLUSTER,
+    SELECTED_QUEUES,
+    Access,
+    Resource,
+)
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, joined, ngettext
 
@@ -65,10 +73,12 @@ SAMPLE: Final = 100
 class Redrive(QueueKind, LongKind):
     """Parameters: ``MESSAGES``; queue, or exchange and routing_key (None: back to where it died, the key it had);
     stop_after (None: never); edit (None, or payload, payload_encoding and properties of a single message).
+    A plan that returns messages to where they died adds ``origins`` and ``is_confined``.
     """
 
     name: ClassVar[str] = "redrive"
     title = gettext_lazy("Redrive")
+    access = WRITES_QUEUES
     parameters = takes(
         **MESSAGES,
         stop_after=optional(NUMBER, 10),
@@ -81,19 +91,25 @@ class Redrive(QueueKind, LongKind):
         """Programs will get every message of a queue that is sent on as a whole."""
         return not any(params.get(name) for name in ("positions", "groups", "search", "oldest"))
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
-        """Without queue and exchange they go back to where they died: ``plan`` looks where that is."""
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        vhost = params["vhost"]
         if params.get("exchange") is not None:
-            return None
-        return [(params["vhost"], name) for name in (params["name"], params.get("queue")) if name is not None]
+            yield Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
+        if params.get("queue") is not None:
+            yield Access(reads=(SELECTED_QUEUES,), writes=(Resource((vhost, params["queue"])),))
+        # Returning a message to the queue in which it died discloses it to no new reader.
+        yield Access(writes=tuple(Resource((vhost, name)) for name in params.get("origins", ())))
+        if edit := params.get("edit"):
+            yield READS_QUEUES
+            if has_routing_headers(edit.get("properties") or {}):
+                yield WRITES_CLUSTER
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
-        letters = cluster.dead_letters()
-        if params.get("queue") is None and not row.reach.whole:
-            homes = _homes(params, letters)
-            if homes is None or not all(row.reach.has(params["vhost"], queue) for queue in homes):
-                raise PermissionDenied
-        fixed, died_in = choose(params, letters)
+        fixed, died_in = choose(params, cluster.dead_letters())
+        if params.get("queue") is None and params.get("exchange") is None:
+            # ``died_in`` comes from a sample, and any publisher can write x-death. The run is therefore confined to
+            # the queues that were authorized, unless the user may write to all of them.
+            fixed |= {"origins": died_in, "is_confined": not row.allows(WRITES_CLUSTER)}
         if params.get("queue") == params["name"]:
             raise Impossible(_("They are in that queue already."))
         queue = cluster.queue(params["vhost"], params["name"])
@@ -128,7 +144,8 @@ class Redrive(QueueKind, LongKind):
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         params = job.params
         queue, letters = (params["vhost"], params["name"]), cluster.dead_letters()
-        onward = Onward(params.get("exchange"), params.get("routing_key"), params.get("queue"))
+        allowed = frozenset(params["origins"]) if params.get("is_confined") else None
+        onward = Onward(params.get("exchange"), params.get("routing_key"), params.get("queue"), allowed)
         counts = RedriveCounts(job.cursor, params.get("watch", params["until"]))
         counts.lost |= job.unsure
         limit = params.get("stop_after")
@@ -336,20 +353,6 @@ class RedriveCounts:
         }
 
 
-def _homes(params: Params, letters: DeadLetters) -> set[str] | None:
-    """All queues in which the chosen messages died; None when there may be others than can be seen now."""
-    queue, groups = (params["vhost"], params["name"]), params.get("groups")
-    if params.get("positions") is not None or params.get("search"):
-        page = letters.page(queue, chosen_of({**params, "until": EVERYTHING}), 0, SAMPLE, 0)
-        died_in, complete = {message["cause"]["queue"] for message in page.messages}, page.onward is None
-    else:
-        found = letters.groups(queue)
-        known = {group.id: group.queue for group in found.groups if not groups or group.id in groups}
-        everything = found.counted >= found.messages and found.group_count == len(found.groups)
-        died_in, complete = set(known.values()), everything if not groups else len(known) == len(set(groups))
-    return died_in - {""} if complete else None
-
-
 def choose(params: Params, letters: DeadLetters) -> tuple[dict[str, Any], list[str]]:
     """The parameters with what they come to now: how many messages, all before which position; and some of the
     queues in which they died. Raises ``Impossible`` when nothing can be done to these messages.
@@ -464,8 +467,8 @@ class Discard(QueueKind, LongKind):
 
     name: ClassVar[str] = "discard"
     title = gettext_lazy("Discard")
+    access = WRITES_QUEUES
     parameters = MESSAGES
-    stays_there = True
     irreversible = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar, Final
 
@@ -16,7 +16,6 @@ from brokers.adapters.base import (
     NotFound,
     NotNow,
     Queue,
-    QueueKey,
     Refused,
 )
 from brokers.adapters.histories import Caps, Histories, Sources
@@ -24,6 +23,7 @@ from brokers.adapters.retained import Found, Replay, ReplayTarget, Selection
 from brokers.operations import counted
 from brokers.operations.base import (
     QUEUE,
+    WRITES_QUEUES,
     Impossible,
     Job,
     LongKind,
@@ -36,6 +36,12 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import LONG_TEXT, NUMBER, OBJECT, TEXT, TRUTH, optional, takes
 from brokers.operations.placement import some
+from brokers.shared.authorization import (
+    CLUSTER,
+    SELECTED_QUEUES,
+    Access,
+    Resource,
+)
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
 from brokers.templatetags.mq import duration, size
@@ -54,13 +60,13 @@ class KeepHistory(QueueKind):
 
     name: ClassVar[str] = "keep-history"
     title = gettext_lazy("Keep history")
+    access = WRITES_QUEUES
     parameters = takes(
         **QUEUE,
         keep=optional(TRUTH, USUAL["keep"]),
         bytes=optional(NUMBER, USUAL["bytes"]),
         seconds=optional(NUMBER, USUAL["seconds"]),
     )
-    stays_there = True
 
     def destroys(self, params: Params) -> bool:
         return not params.get("keep", True)
@@ -184,7 +190,8 @@ COUNTS: Final = ("published", "unroutable", "gone")
 
 class ReplayKind(QueueKind, LongKind):
     """Parameters: vhost, name; the selection's first, end, since, until, key, headers, search; to_vhost, to_queue
-    or to_exchange, to_key; replay (names it in the messages' headers). A plan fixes the positions.
+    or to_exchange, to_key; replay (names it in the messages' headers); preview (the number of messages to
+    return with the plan, if the user may read them). A plan fixes the positions.
 
     A node does the work (``engine/node/replay.py``) and this follows it. When the process that follows is gone,
     the next one goes on following; when the node is gone, another node begins at the cursor, and what had been
@@ -193,6 +200,7 @@ class ReplayKind(QueueKind, LongKind):
 
     name: ClassVar[str] = "replay"
     title = gettext_lazy("Replay")
+    access = WRITES_QUEUES
     parameters = takes(
         **QUEUE,
         **{name: optional(NUMBER) for name in ("first", "end")},
@@ -202,26 +210,26 @@ class ReplayKind(QueueKind, LongKind):
         **{name: optional(TEXT) for name in ("to_vhost", "to_queue", "to_exchange", "to_key")},
     )
 
-    def queues(self, params: Params) -> Sequence[QueueKey] | None:
-        to = target_of(params)
-        return None if to.queue is None else [(params["vhost"], params["name"]), (to.vhost, to.queue)]
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        target = target_of(params)
+        if target.queue is None:
+            yield Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
+        elif (destination := (target.vhost, target.queue)) not in self.queues(params):
+            yield Access(reads=(SELECTED_QUEUES,), writes=(Resource(destination),))
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
-        return self.preview(cluster, params, 0)[0]
-
-    def preview(self, cluster: Cluster, params: Mapping[str, Any], count: int) -> tuple[Plan, Found]:
-        """The plan, and the first ``count`` messages of it. Raises ``ClusterError`` and ``Impossible``."""
         queue = cluster.queue(params["vhost"], params["name"])
         if not queue.replicated and cluster.histories() is None:
             raise Impossible(
                 _("The queue lives in the memory of one node and keeps nothing that is settled.")
             )
+        count = params.get("preview", 0) if row.allows(Access(reads=(Resource(queue.key),))) else 0
         try:
             found = cluster.retained().find(queue.key, selection_of(params), target_of(params), count)
         except (NotFound, Refused) as error:
             raise Impossible(str(error)) from error
         fixed = {
-            **params,
+            **{name: value for name, value in params.items() if name != "preview"},
             "first": found.first,
             "end": found.end,
             "since": None,
@@ -240,7 +248,7 @@ class ReplayKind(QueueKind, LongKind):
             warnings += (
                 _("Headers that are tables or lists are missing: RabbitMQ's streams leave them out."),
             )
-        return Plan(_replay_lines(found, params), warnings, basis, fixed), found
+        return Plan(_replay_lines(found, params), warnings, basis, fixed, messages=found.messages)
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         course = _Course(cluster, job)

@@ -19,9 +19,28 @@ from brokers.backups.reader import BackupReader, chosen
 from brokers.backups.renaming import MAX_BYTES, Renaming
 from brokers.backups.store import Store
 from brokers.operations import counted
-from brokers.operations.backup import of_rabbitmq, partial_fields, partial_warnings, with_partial_notice
-from brokers.operations.base import MANAGE, Job, LongKind, Params, Plan, Step, refuse
+from brokers.operations.backup import (
+    of_rabbitmq,
+    owner_of_backup,
+    partial_fields,
+    partial_warnings,
+    with_partial_notice,
+)
+from brokers.operations.base import (
+    ADMINISTERS_CLUSTER,
+    WRITES_CLUSTER,
+    Job,
+    LongKind,
+    Params,
+    Plan,
+    Step,
+    refuse,
+)
 from brokers.operations.parameters import KEYS, NUMBER, TEXT, TRUTH, optional, takes
+from brokers.shared.authorization import (
+    CLUSTER,
+    Access,
+)
 from brokers.shared.translatable import gettext, gettext_lazy, ngettext
 from brokers.templatetags.mq import size
 
@@ -42,6 +61,7 @@ class Restore(LongKind):
 
     name: ClassVar[str] = "restore"
     title = gettext_lazy("Restore")
+    access = WRITES_CLUSTER
     parameters = takes(
         backup=TEXT,
         definitions=optional(TRUTH, True),
@@ -80,8 +100,12 @@ class Restore(LongKind):
             lets_in = any(found.missing.get(section) for section in ACCESS)
         return Plan(lines, tuple(warnings), params={**params, "lets_in": lets_in})
 
-    def right(self, params: Params) -> str:
-        return MANAGE if params.get("lets_in") else self.permission
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        owner = owner_of_backup(row, params["backup"])
+        if owner != CLUSTER or params.get("prefix") or params.get("names"):
+            yield Access(reads=(owner,))  # the messages go to other queues than they came from
+        if params.get("lets_in"):
+            yield ADMINISTERS_CLUSTER
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         archive = BackupReader(Store(), job.params["backup"], Keys.load())

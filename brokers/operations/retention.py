@@ -16,8 +16,12 @@ from django.utils.functional import Promise
 
 from brokers import models
 from brokers.adapters.base import Cluster
-from brokers.operations.base import MANAGE, Kind, Plan, Report, refuse
+from brokers.operations.base import Kind, Plan, Report, refuse
 from brokers.operations.parameters import NUMBER, optional
+from brokers.shared.authorization import (
+    ALL_CLUSTERS,
+    Access,
+)
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop
 from brokers.templatetags.mq import duration
@@ -112,10 +116,10 @@ class SetRetention(Kind):
 
     name: ClassVar[str] = "set-retention"
     title = gettext_lazy("Set retention")
+    access = Access(administers=(ALL_CLUSTERS,))
     said = gettext_noop("It is kept that long from now on.")
     parameters = dict.fromkeys(RULES, optional(NUMBER))
     done_to = TARGET
-    permission = MANAGE
     irreversible = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:

@@ -11,9 +11,14 @@ from django.utils import timezone, translation
 
 from brokers.adapters.base import ClusterError, Refused
 from brokers.models import Cluster, Operation
-from brokers.operations import KINDS, worker
+from brokers.operations import KINDS, requirements_of, worker
 from brokers.operations.base import Kind, LongKind, Params, Plan, refuse, with_secret
+from brokers.operations.bulk import MANY_SUFFIX
 from brokers.shared import trace_context
+from brokers.shared.authorization import (
+    Principal,
+    authorize,
+)
 from brokers.shared.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -29,6 +34,10 @@ class Busy(Refused):
     """The same operation is under way on the same target already."""
 
 
+class KeyReused(Refused):
+    """An idempotency key was sent again with a different request."""
+
+
 def confirm(
     kind: Kind,
     cluster: Cluster,
@@ -41,14 +50,10 @@ def confirm(
 ) -> Operation:
     """Write down that ``who`` confirmed ``plan``. Nothing has been done to the cluster yet.
 
-    Raises ``Busy``, ``Refused`` when it takes a right that ``who`` has not, and ``PermissionDenied`` when it
-    touches more than ``cluster.reach``.
+    Raises ``Busy``, and ``AccessDenied`` if ``who`` or the principal of ``cluster`` lacks a required permission.
     """
-    kind.check_reach(cluster, plan.params)
-    if who is not None and not who.has_perm(kind.right(plan.params)):
-        raise Refused(
-            _("This also says who is let in, which admins alone may do. Nothing was done; ask one.")
-        )
+    principal = cluster.principal or (None if who is None else Principal(who))
+    authorize(principal, cluster.slug, kind.requirements(cluster, plan.params))
     kind = kind.at_scale(plan.params)
     with translation.override("en"):  # see operations.target_in_words
         target = kind.target(plan.params)
@@ -85,12 +90,12 @@ def begin(
     Of several calls by ``who`` for one ``request`` only the first does anything; the others get its operation.
     Raises ``Busy``. What goes wrong on the cluster's side ends as a failed operation, not as an exception.
     """
-    if (known := begun(who, request)) is not None:
+    if (known := begun(kind, cluster, who, request)) is not None:
         return known
     try:
         operation = confirm(kind, cluster, plan, who=who, request=request, **more)
     except Busy:
-        if (known := begun(who, request)) is not None:  # by another call a moment ago
+        if (known := begun(kind, cluster, who, request)) is not None:  # by another call a moment ago
             return known
         raise
     if isinstance(KINDS[operation.kind], LongKind):
@@ -100,9 +105,21 @@ def begin(
         return run(operation)
 
 
-def begun(who: Any, request: str) -> Operation | None:
-    """The operation that ``who`` began with ``request`` before."""
-    return Operation.objects.filter(who=who, request=request).first() if request else None
+def begun(kind: Kind, cluster: Cluster, who: Any, request: str) -> Operation | None:
+    """Return the operation that ``who`` started earlier with the idempotency key ``request``, if any.
+
+    Raises ``KeyReused`` if that operation has another type or cluster, and ``AccessDenied`` if the principal of
+    ``cluster`` could not start it now.
+    """
+    operation = Operation.objects.filter(who=who, request=request).first() if request else None
+    if operation is None:
+        return None
+    if operation.cluster_id != cluster.pk or operation.kind.removesuffix(MANY_SUFFIX) != kind.name:
+        raise KeyReused(
+            _("The idempotency key %r was used for a different operation. Send a new key.") % request
+        )
+    cluster.authorize(requirements_of(operation))
+    return operation
 
 
 def run(operation: Operation) -> Operation:

@@ -24,7 +24,17 @@ from brokers.adapters.rabbitmq.policies import FOREIGN, set_by
 from brokers.adapters.shovels import PREFIX
 from brokers.adapters.topology import Binding, Exchange, Policy
 from brokers.operations import bulk, counted, move_plan
-from brokers.operations.base import LATER, Impossible, Job, LongKind, Params, Plan, Step, refuse
+from brokers.operations.base import (
+    LATER,
+    WRITES_CLUSTER,
+    Impossible,
+    Job,
+    LongKind,
+    Params,
+    Plan,
+    Step,
+    refuse,
+)
 from brokers.operations.bulk import called, keys_of
 from brokers.operations.move_plan import Users
 from brokers.operations.move_way import under_way
@@ -60,6 +70,7 @@ class ToQuorum(LongKind):
 
     name: ClassVar[str] = "to-quorum"
     title = gettext_lazy("Change the type to quorum")
+    access = WRITES_CLUSTER
     parameters = takes(queues=KEYS)
     unit = ""
     goes_on = True  # whom it keeps out is kept out until somebody lets them in

@@ -13,9 +13,24 @@ from brokers.adapters.listing import Query
 from brokers.adapters.policy_effect import Loss, covered, losses
 from brokers.adapters.topology import DELAYED_MESSAGE, Binding, Exchange, Policy
 from brokers.operations import counted
-from brokers.operations.base import QUEUE, Impossible, Job, Kind, LongKind, Plan, QueueKind, Report, Step
+from brokers.operations.base import (
+    QUEUE,
+    READS_CLUSTER,
+    WRITES_CLUSTER,
+    Impossible,
+    Job,
+    Kind,
+    LongKind,
+    Params,
+    Plan,
+    QueueKind,
+    Report,
+    Step,
+)
 from brokers.operations.bulk import called
 from brokers.operations.parameters import NUMBER, NUMBERS, OBJECT, TEXT, TRUTH, optional, takes
+from brokers.operations.routing_access import forwards_messages
+from brokers.shared.authorization import CLUSTER, Access
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, ngettext
 from brokers.templatetags.mq import duration
@@ -36,6 +51,7 @@ class DeclareExchange(Kind):
 
     name: ClassVar[str] = "declare-exchange"
     title = gettext_lazy("Declare exchange")
+    access = WRITES_CLUSTER
     parameters = takes(
         **QUEUE,
         type=TEXT,
@@ -46,6 +62,10 @@ class DeclareExchange(Kind):
     )
     done_to = "{name}"
     needs = "change_topology"
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        if forwards_messages(params.get("arguments")):
+            yield READS_CLUSTER
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         try:
@@ -72,6 +92,7 @@ class DeleteExchange(Kind):
 
     name: ClassVar[str] = "delete-exchange"
     title = gettext_lazy("Delete exchange")
+    access = WRITES_CLUSTER
     parameters = QUEUE
     done_to = "{name}"
     irreversible = True
@@ -144,6 +165,7 @@ class Bind(Kind):
 
     name: ClassVar[str] = "bind"
     title = gettext_lazy("Bind")
+    access = Access(reads=(CLUSTER,), writes=(CLUSTER,))  # a binding copies messages meant for any queue
     said = gettext_noop("%(destination)s is bound to %(source)s.")
     parameters = BINDING
     done_to = "{source} → {destination}"
@@ -167,6 +189,7 @@ class Unbind(Kind):
 
     name: ClassVar[str] = "unbind"
     title = gettext_lazy("Unbind")
+    access = WRITES_CLUSTER
     said = gettext_noop("%(destination)s is not bound to %(source)s any more.")
     parameters = BINDING
     done_to = "{source} → {destination}"
@@ -207,6 +230,7 @@ class SetPolicy(Kind):
 
     name: ClassVar[str] = "set-policy"
     title = gettext_lazy("Set policy")
+    access = WRITES_CLUSTER
     parameters = takes(
         **QUEUE,
         pattern=TEXT,
@@ -217,6 +241,10 @@ class SetPolicy(Kind):
     )
     done_to = "{name}"
     needs = "change_topology"
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        if forwards_messages(params.get("definition")):
+            yield READS_CLUSTER
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         try:
@@ -310,6 +338,7 @@ class DeletePolicy(Kind):
 
     name: ClassVar[str] = "delete-policy"
     title = gettext_lazy("Delete policy")
+    access = WRITES_CLUSTER
     parameters = takes(**QUEUE, operator=optional(TRUTH, False))
     done_to = "{name}"
     irreversible = True
@@ -353,6 +382,7 @@ class ReleaseDelayed(QueueKind, LongKind):
 
     name: ClassVar[str] = "release-delayed"
     title = gettext_lazy("Release delayed messages")
+    access = WRITES_CLUSTER
     parameters = takes(**QUEUE, positions=optional(NUMBERS), until=optional(NUMBER))
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:

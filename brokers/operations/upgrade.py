@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 from brokers import models
 from brokers.adapters.base import Change, Cluster, Node, Queue
 from brokers.adapters.nodes import Nodes
-from brokers.operations.base import Job, LongKind, Plan, Step, refuse
+from brokers.operations.base import WRITES_CLUSTER, Job, LongKind, Plan, Step, refuse
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import example, in_memory_of, memory_warning, some, without_majority
 from brokers.shared.installation import format_upgrade_command
@@ -34,6 +34,7 @@ class Upgrade(LongKind):
 
     name: ClassVar[str] = "upgrade"
     title = gettext_lazy("Upgrade")
+    access = WRITES_CLUSTER
     needs = "restart_node"
     parameters = takes(version=optional(TEXT, ""))
     unit: ClassVar[str] = ""

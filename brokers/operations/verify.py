@@ -25,9 +25,16 @@ from brokers.backups.parts import Digest
 from brokers.backups.reader import BackupReader, recut
 from brokers.backups.store import Store
 from brokers.operations import counted
-from brokers.operations.backup import of_rabbitmq, partial_fields, partial_warnings, with_partial_notice
-from brokers.operations.base import LATER, Impossible, Job, LongKind, Plan, Step
+from brokers.operations.backup import (
+    of_rabbitmq,
+    owner_of_backup,
+    partial_fields,
+    partial_warnings,
+    with_partial_notice,
+)
+from brokers.operations.base import LATER, WRITES_CLUSTER, Impossible, Job, LongKind, Params, Plan, Step
 from brokers.operations.parameters import TEXT, takes
+from brokers.shared.authorization import Access
 from brokers.shared.translatable import gettext, gettext_lazy
 from brokers.templatetags.mq import size
 
@@ -54,9 +61,13 @@ class Verify(LongKind):
 
     name: ClassVar[str] = "verify"
     title = gettext_lazy("Verify")
+    access = WRITES_CLUSTER
     parameters = takes(backup=TEXT)
     done_to = "backup {backup}"
     unit: ClassVar[str] = ""
+
+    def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
+        yield Access(writes=(owner_of_backup(row, params["backup"]),))
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         manifest = BackupReader(Store(), params["backup"], Keys.load()).manifest

@@ -1,8 +1,7 @@
-"""Which queues of a cluster somebody may see or act on. Pages, live updates, API and operations all ask here."""
+"""The scope of a permission within one cluster. ``authorization`` computes and checks scopes."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,15 +22,6 @@ class Reach:
     def has(self, vhost: str, name: str) -> bool:
         """Whether the queue is within it."""
         return any(matcher(vhosts)(vhost) and matcher(queues)(name) for vhosts, queues in self.parts)
-
-    def opens(self, names: Mapping[str, object], *, obeys_limits: bool) -> bool:
-        """Whether an address that holds ``names`` is open.
-
-        Who reaches only some queues gets no more than what ``obeys_limits``, and there no page of another queue.
-        """
-        if self.whole or not (obeys_limits and self.parts):
-            return self.whole
-        return not {"vhost", "name"} <= names.keys() or self.has(str(names["vhost"]), str(names["name"]))
 
 
 WHOLE: Final = Reach(frozenset({(EVERYTHING, EVERYTHING)}))

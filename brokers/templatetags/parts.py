@@ -18,6 +18,7 @@ from brokers.adapters.base import Queue
 from brokers.models import SavedView
 from brokers.operations.move_way import immovable
 from brokers.shared import naming
+from brokers.shared.authorization import Access, Resource
 from brokers.shared.reach import Reach
 from brokers.views import client_snippets, navigation
 
@@ -54,7 +55,7 @@ def saved_views(context: template.Context, page: str) -> list[dict[str, Any]]:
 @register.simple_tag(takes_context=True)
 def sections(context: template.Context) -> list[list[tuple[navigation.Section, str]]]:
     """The rail's groups of sections that the reader may see, with their addresses."""
-    return list(navigation.groups_for(context["user"], context["cluster"]))
+    return list(navigation.groups_for(context["cluster"]))
 
 
 @register.inclusion_tag("components/tabs.html", takes_context=True)
@@ -80,8 +81,8 @@ def opens(context: template.Context, url_name: str, *args: object, **query: obje
 @register.simple_tag(takes_context=True)
 def acts_on(context: template.Context, vhost: str, name: str) -> bool:
     """Whether the reader may act on this queue."""
-    reach: Reach = context["cluster"].reach_of(context["user"], "brokers.operate_cluster")
-    return reach.has(vhost, name)
+    allowed: bool = context["cluster"].allows(Access(writes=(Resource((vhost, name)),)))
+    return allowed
 
 
 @register.simple_tag(takes_context=True)

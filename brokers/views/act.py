@@ -19,6 +19,10 @@ from brokers.live.query_cache import asked
 from brokers.models import Operation
 from brokers.operations import KINDS, runner, target_in_words
 from brokers.operations.base import Kind, LongKind, Plan
+from brokers.shared.authorization import (
+    AccessDenied,
+    Requirement,
+)
 from brokers.views.base import ClusterView
 from brokers.views.fields import LONGEST, whole
 
@@ -50,13 +54,10 @@ class ActView(ClusterView):
     unseen: ClassVar[bool] = False
     """Whether it may be begun by who has not seen the plan: nothing in it is news to who filled in the form."""
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Who may see the dialog is who may do what it does."""
-        super().__init_subclass__(**kwargs)
-        if "kind" in cls.__dict__:
-            cls.permission_required = cls.kind.permission
-            # One that says which queues it touches is held against the reach of whoever plans or begins it.
-            cls.obeys_limits = type(cls.kind).queues is not Kind.queues
+    @classmethod
+    def requirements(cls) -> list[Requirement]:
+        """Return the operation's fixed requirements. The plan checks those that depend on the form."""
+        return list(cls.kind.access)
 
     def params(self, form: QueryDict) -> dict[str, Any]:
         """The operation's parameters, from the address and the fields that are called so. Raises ``ValueError``."""
@@ -107,10 +108,10 @@ class ActView(ClusterView):
         if looks(request):
             return self.show(request, form)
         sent = form.get("request", "")[:64]
-        if (known := runner.begun(request.user, sent)) is not None:
-            return self._tell(request, known)
         reason = form.get("reason", "").strip()[:REASON_LENGTH]
         try:
+            if (known := runner.begun(self.kind, self.cluster, request.user, sent)) is not None:
+                return self._tell(request, known)
             rate = whole(form.get("rate", ""), _("the rate"), FASTEST) or None
             plan = self.plan(form)
             if trouble := plan.refusal or self._trouble(form, plan, reason):
@@ -178,6 +179,11 @@ class ActView(ClusterView):
         try:
             plan = self.plan(form)
             context |= {"plan": plan, "seen": seen_of(plan)}
+        except AccessDenied as error:
+            if not (looks(request) and self.in_dialog):
+                raise
+            # The form stays open, so that the user can choose something that their roles allow.
+            return self.dialog("act/_dialog.html", {**context, "plan": Plan(refusal=str(error))}, 409)
         except (ValueError, ClusterError) as error:
             trouble = trouble or str(error)
             if status == 200 and isinstance(error, NotFound):

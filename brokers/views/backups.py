@@ -23,10 +23,15 @@ from brokers.live.page import Context, Page, Part, Rows
 from brokers.live.state import State
 from brokers.live.watcher import state_of
 from brokers.models import Backup
-from brokers.operations.base import MANAGE, OPERATE
+from brokers.operations.base import ADMINISTERS_CLUSTER
 from brokers.operations.export import taken_out
 from brokers.operations.restore import Restore
 from brokers.operations.verify import Verify
+from brokers.shared.authorization import (
+    MANAGE,
+    OPERATE,
+    VIEW,
+)
 from brokers.templatetags.parts import sentence
 from brokers.views.act import ActView, Unasked
 from brokers.views.backing_up import CHOICES, NO_MOMENT
@@ -41,6 +46,7 @@ LATE: Final = 60.0
 class BackupsPage(Page):
     """All backups of a cluster, newest first."""
 
+    permission = VIEW
     template = "backups/page.html"
     needs = "back_up"
     section = "backups"
@@ -80,6 +86,7 @@ class BackupsPage(Page):
 class BackupPage(Page):
     """One backup: what is in it, when it was proven, what was done with it."""
 
+    permission = VIEW
     template = "backups/backup.html"
     needs = "back_up"
     section = "backups"
@@ -224,7 +231,7 @@ class DefinitionsView(ClusterView):
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         try:
-            found = taken_out(self.cluster, request.user, hashes=request.user.has_perm(MANAGE))
+            found = taken_out(self.cluster, request.user, hashes=self.cluster.allows(ADMINISTERS_CLUSTER))
         except ClusterError as error:
             messages.error(request, str(error))
             return redirect("backups", self.cluster.slug)

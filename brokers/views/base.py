@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect, render
@@ -17,8 +16,18 @@ from django.views import View
 from brokers.adapters.base import Capability, ClusterError, NotFound, QueueKey
 from brokers.live.page import Page
 from brokers.live.watcher import reach_as_told
+from brokers.message_audit import Action, record_message_access
 from brokers.models import Cluster
 from brokers.shared import spreadsheet
+from brokers.shared.authorization import (
+    CLUSTER,
+    READ,
+    SELECTED_QUEUES,
+    VIEW,
+    Principal,
+    Requirement,
+    authorize,
+)
 from brokers.shared.naming import queue_name
 from brokers.views.download import as_file
 from brokers.views.stepup import StepUpMixin
@@ -27,11 +36,12 @@ from brokers.views.stepup import StepUpMixin
 class ClusterView(StepUpMixin, View):
     """A view of one cluster, named by the address's first part. All of it needs ``permission_required``."""
 
-    permission_required: str = "brokers.view_cluster"
+    permission_required: str = ""
+    """The permission that every request needs. A view that leaves this empty is denied to all users."""
     obeys_limits: ClassVar[bool] = False
     """As ``Page.obeys_limits``."""
     reads_messages: ClassVar[bool] = False
-    """Whether it shows what messages hold. Not all who see figures may see that."""
+    """True if the view shows message contents. It then requires ``READ`` too, and each response is audited."""
     needs: ClassVar[Capability | None] = None
     """What the cluster must be able to do. Where it can't there is a sentence that says why, and nothing else."""
     parent: ClassVar[tuple[str, ...]]
@@ -43,11 +53,30 @@ class ClusterView(StepUpMixin, View):
         self.names: dict[str, str] = {name: value for name, value in kwargs.items() if name != "cluster"}
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        self.cluster = cluster_for(request.user, type(self), kwargs)
+        self.cluster = authorized_cluster(Principal(request.user), self.requirements(), kwargs)
         reach_as_told(self.cluster)
         if self.needs is not None and (why := self.cluster.adapter().refusals.get(self.needs)):
             return refused(request, self.cluster, self.needs, why)
-        return super().dispatch(request, *args, **kwargs)
+        response = super().dispatch(request, *args, **kwargs)
+        if self.reads_messages and response.status_code == 200:
+            self.audit_message_access()
+        return response
+
+    @classmethod
+    def requirements(cls) -> list[Requirement]:
+        """Return what a user needs for any request to this view. ``SELECTED_QUEUES`` is the queue in the URL."""
+        return page_requirements(cls.permission_required, cls.obeys_limits, reads_messages=cls.reads_messages)
+
+    def audit_message_access(self) -> None:
+        """Record that the current request viewed, searched or downloaded messages."""
+        query = self.request.GET
+        position = {"position": self.names["position"]} if "position" in self.names else {}
+        action: Action = "viewed"
+        if position and "download" in query:
+            action = "downloaded"
+        elif not position and query.get("search", "").strip():
+            action = "searched"
+        record_message_access(self.cluster, action, _queue_in(self.names), **position)
 
     @property
     def in_dialog(self) -> bool:
@@ -113,6 +142,7 @@ class FormView(ClusterView):
 class QueueView(ClusterView):
     """A view of the messages of the address's queue: ``template`` with them, or with why there are none."""
 
+    permission_required = VIEW
     obeys_limits = True
     reads_messages = True
     template: ClassVar[str]
@@ -141,22 +171,37 @@ class QueueView(ClusterView):
         return {"cluster": self.cluster, **self.names, "title": queue_name(*self.key), "search": search}
 
 
-def cluster_for(who: Any, view: type[ClusterView], names: Mapping[str, Any]) -> Cluster:
-    """The cluster in the address that ``names`` are of, as far as ``who`` reaches it.
+def page_requirements(
+    permission: str, obeys_limits: bool, *, reads_messages: bool = False
+) -> list[Requirement]:
+    """Return the requirements of a page or API endpoint, or none (which denies it) if ``permission`` is empty."""
+    resource = SELECTED_QUEUES if obeys_limits else CLUSTER
+    permissions = (permission, READ) if reads_messages else (permission,)
+    return [Requirement(name, resource) for name in permissions] if permission else []
 
-    Raises ``PermissionDenied`` when ``view`` is not for them there, ``Http404`` when they reach no such cluster.
+
+def authorized_cluster(
+    principal: Principal, requirements: Sequence[Requirement], names: Mapping[str, Any]
+) -> Cluster:
+    """Return the cluster that the URL parameters ``names`` address, bound to ``principal``.
+
+    ``cluster.reach`` is the scope of the first requirement's permission. Raises ``AccessDenied``, and ``Http404``
+    if the cluster does not exist or lies entirely outside that scope.
     """
-    # Permission first: whether a cluster exists is already something to know.
-    if not who.is_active or not who.has_perm(view.permission_required):
-        raise PermissionDenied
-    found = Cluster.objects.reached_by(who, view.permission_required, names["cluster"])
-    if not found:
-        raise Http404("there is no such cluster")
-    (cluster,) = found
-    for reach in (cluster.reach, cluster.readable) if view.reads_messages else (cluster.reach,):
-        if not reach.opens(names, obeys_limits=view.obeys_limits):
-            raise PermissionDenied
-    return cluster
+    # The permission is checked first because even the existence of a cluster must not be disclosed.
+    if not requirements or not principal.user.has_perm(requirements[0].permission):
+        authorize(principal, names["cluster"], requirements)
+    clusters = Cluster.objects.reached_by(principal, requirements[0].permission, names["cluster"])
+    if not clusters:
+        raise Http404(f"there is no cluster {names['cluster']!r:.60}")
+    if queue := _queue_in(names):
+        requirements = [resolved for required in requirements for resolved in required.resolve([queue])]
+    clusters[0].authorize(requirements)
+    return clusters[0]
+
+
+def _queue_in(names: Mapping[str, Any]) -> QueueKey | None:
+    return (names["vhost"], names["name"]) if {"vhost", "name"} <= names.keys() else None
 
 
 def refused(request: HttpRequest, cluster: Cluster, needs: Capability, why: str) -> HttpResponse:
@@ -214,9 +259,12 @@ def view_of(page: type[Page]) -> Callable[..., HttpResponseBase]:
 def make_page(kind: type[Page], cluster: Cluster, path: str, names: dict[str, str], query: QueryDict) -> Page:
     """The page at an address. A query that can't be understood is a 404, as any other wrong address."""
     try:
-        return kind(cluster, path, names, query)
+        page = kind(cluster, path, names, query)
     except ValueError as error:
         raise Http404(str(error)) from error
+    if queue := page.disclosed_queue():
+        record_message_access(cluster, "viewed", queue)
+    return page
 
 
 def page_at(address: str, user: Any) -> Page:
@@ -232,6 +280,6 @@ def page_at(address: str, user: Any) -> Page:
     view = getattr(match.func, "view_class", None)
     if view is None or not issubclass(view, PageView):
         raise Http404("no live page at this address")
-    cluster = cluster_for(user, view, match.kwargs)
+    cluster = authorized_cluster(Principal(user), view.requirements(), match.kwargs)
     names = {name: value for name, value in match.kwargs.items() if name != "cluster"}
     return make_page(view.page_class, cluster, path, names, QueryDict(query))

@@ -18,6 +18,7 @@ from brokers.live.page import AskingPage, Context, Part, Rows
 from brokers.live.state import State
 from brokers.live.table import Column, Table
 from brokers.operations.close_connection import CloseConnection
+from brokers.shared.authorization import VIEW
 from brokers.templatetags.queue_cells import PACES
 from brokers.views.act import ActView
 from brokers.views.listing import ListingPage, column
@@ -159,6 +160,7 @@ class AllConsumersPage(ClientsPage):
 class ConnectionPage(AskingPage):
     """One connection with its channels and consumers."""
 
+    permission = VIEW
     template = "connections/connection.html"
     section = "connections"
     partials = (

@@ -20,8 +20,10 @@ from brokers.adapters.dead_letters import EVERYTHING, Chosen, DeadLetterQueue, G
 from brokers.live.page import AskingPage
 from brokers.live.state import Delta, State
 from brokers.live.watcher import state_of
+from brokers.message_audit import record_message_access
 from brokers.operations.export import Export
 from brokers.operations.redrive import Discard, Redrive
+from brokers.shared.authorization import VIEW
 from brokers.shared.naming import queue_name
 from brokers.views.act import Unasked
 from brokers.views.base import ClusterView, QueueView
@@ -39,6 +41,7 @@ EVERY: Final = 2.0
 class DeadLettersPage(AskingPage):
     """All dead-letter queues."""
 
+    permission = VIEW
     template = "dead_letters/page.html"
     obeys_limits = True
     section = "dead-letters"
@@ -82,6 +85,7 @@ class DeadLettersPage(AskingPage):
 class DeadLetterQueuePage(AskingPage):
     """One dead-letter queue: its messages by cause, and when they came."""
 
+    permission = VIEW
     template = "dead_letters/queue.html"
     obeys_limits = True
     section = "dead-letters"
@@ -92,6 +96,10 @@ class DeadLetterQueuePage(AskingPage):
     def key(self) -> tuple[str, str]:
         """The queue's vhost and name."""
         return self.names["vhost"], self.names["name"]
+
+    def disclosed_queue(self) -> QueueKey | None:
+        # The table of causes shows exception headers and JSON keys.
+        return self.key if self.cluster.readable.has(*self.key) else None
 
     def affected(self, delta: Delta) -> bool:
         return delta.everything or delta.tick or self.key in delta.queues
@@ -123,6 +131,7 @@ LINKED = 3
 class DeadLetterLinkView(ClusterView):
     """Links for the head of a queue's page, asked for once the page is there: finding them takes all nodes."""
 
+    permission_required = VIEW
     obeys_limits = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
@@ -241,7 +250,6 @@ class DiscardView(DeadLettersActView):
 class ExportView(DeadLettersActView):
     """Writes messages to a file."""
 
-    reads_messages = True
     kind = Export()
     title = gettext_lazy("Export from %s")
 
@@ -327,6 +335,8 @@ class RedriveView(DeadLettersActView):
         row = self._chosen(form)
         if row is None:
             return more
+        queue = (self.names["vhost"], self.names["name"])
+        record_message_access(self.cluster, "viewed", queue, position=row["position"], preview=self.kind.name)
         properties = json.dumps(_properties(row), indent=2, ensure_ascii=False)
         return more | {
             "editable": True,

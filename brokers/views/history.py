@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -12,9 +12,11 @@ from django.http.response import HttpResponseBase
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.retained import OUTCOMES, Found, History, MessageOutcome, NotKept
+from brokers.adapters.messages import Message
+from brokers.adapters.retained import OUTCOMES, History, MessageOutcome, NotKept
 from brokers.live.watcher import state_of
-from brokers.operations.base import Impossible, Plan
+from brokers.message_audit import record_message_access
+from brokers.operations.base import Plan
 from brokers.operations.replay import BYTES, SECONDS, KeepHistory, ReplayKind
 from brokers.views.base import QueueView
 from brokers.views.download import body_as_file
@@ -167,17 +169,11 @@ class ReplayView(QueueActView):
     fields = "replay/_fields.html"
     details = "replay/_messages.html"
     live = True
-    found: Found | None = None
-    """What fits, once it has been planned."""
+    previewed: Sequence[Message] = ()
 
     def plan(self, form: QueryDict) -> Plan:
-        params = self.params(form)
-        self.kind.check_reach(self.cluster, params)
-        shown = PREVIEW if self.cluster.readable.has(**self.names) else 0
-        try:
-            plan, self.found = self.kind.preview(self.cluster.adapter(), params, shown)
-        except Impossible as error:
-            return Plan(refusal=str(error))
+        plan = super().plan(form)
+        self.previewed = plan.messages
         return plan
 
     def params(self, form: QueryDict) -> dict[str, Any]:
@@ -192,6 +188,7 @@ class ReplayView(QueueActView):
             "until": read_moment(typed("until")),
             "key": typed("key"),
             "search": searched(form),
+            "preview": PREVIEW,
         }
         where = form.get("to", "same")
         if where == "queue":
@@ -204,9 +201,11 @@ class ReplayView(QueueActView):
         return params
 
     def more(self, form: QueryDict) -> dict[str, Any]:
-        found = self.found.messages if self.found is not None else ()
+        if self.previewed:
+            queue = (self.names["vhost"], self.names["name"])
+            record_message_access(self.cluster, "viewed", queue, preview=self.kind.name)
         times = {name: _as_field(form.get(name, "")) for name in ("since", "until")}
-        return {**times, "rows": with_briefs(found, self.names["name"])}
+        return {**times, "rows": with_briefs(self.previewed, self.names["name"])}
 
 
 def _as_field(text: str) -> str:

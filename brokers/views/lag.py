@@ -18,6 +18,7 @@ from brokers.live.page import Context, Page, Part, Rows
 from brokers.live.ranking import Choice
 from brokers.live.state import State
 from brokers.live.table import Column, Table, sliced
+from brokers.shared.authorization import VIEW
 from brokers.views.fields import read_filters
 
 TREND: Final = 30.0
@@ -94,6 +95,7 @@ TABLE: Final = Table[Lag](
 class LagPage(Page):
     """Which queues are behind. ``all=1`` lists those that are not, too."""
 
+    permission = VIEW
     template = "lag/page.html"
     obeys_limits = True
     section = "lag"

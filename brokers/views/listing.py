@@ -14,6 +14,7 @@ from brokers.adapters.listing import MOST, Listing, Query
 from brokers.live.page import AskingPage
 from brokers.live.state import State
 from brokers.live.table import PAGE_SIZE, Column, Table, cut
+from brokers.shared.authorization import VIEW
 from brokers.views.fields import read_filters
 
 
@@ -25,6 +26,7 @@ def column(name: str, title: str | Promise, **more: bool) -> Column[Any]:
 class ListingPage(AskingPage):
     """A page of a list. ``table``'s columns that sort are named as the records' fields."""
 
+    permission = VIEW
     table: ClassVar[Table[Any]]
     filters: ClassVar[tuple[str, ...]] = ()
     """Parameters that are the query's fields of the same name."""

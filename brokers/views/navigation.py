@@ -11,7 +11,6 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from brokers.models import Cluster
-from brokers.shared.reach import Reach
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +21,6 @@ class Section:
     title: str | Promise
     key: str
     """After "g", this key leads here."""
-    permission: str = "brokers.view_cluster"
 
 
 GROUPS: Final = (
@@ -41,8 +39,8 @@ GROUPS: Final = (
         Section("drills", _("Drills"), "r"),
     ),
     (
-        Section("alerts", _("Alerts"), "a", "monitoring.view_alert"),
-        Section("operations", _("Operations"), "p", "brokers.view_operation"),
+        Section("alerts", _("Alerts"), "a"),
+        Section("operations", _("Operations"), "p"),
         Section("settings", _("Settings"), "s"),
     ),
 )
@@ -92,27 +90,26 @@ TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
 def tabs_of(name: str, cluster: Cluster, path: str) -> Iterator[tuple[str | Promise, str, bool]]:
     """The pages of ``TABS[name]`` that are there and within reach: words, address, whether ``path`` is within."""
     for place, (page, words) in enumerate(TABS[name].items()):
-        if (address := _address(page, cluster.slug)) and is_open(cluster.reach, address):
+        if (address := _address(page, cluster.slug)) and is_open(cluster, address):
             yield words, address, path.startswith(address) if place else path == address
 
 
-def groups_for(user: Any, cluster: Cluster) -> Iterator[list[tuple[Section, str]]]:
-    """The sections of ``cluster`` that ``user`` may see, with their addresses."""
+def groups_for(cluster: Cluster) -> Iterator[list[tuple[Section, str]]]:
+    """The sections of ``cluster`` that its principal may see, with their addresses."""
     for group in GROUPS:
         found = [
             (section, address)
             for section in group
-            if (address := _address(section.name, cluster.slug))
-            and is_open(cluster.reach_of(user, section.permission), address)
+            if (address := _address(section.name, cluster.slug)) and is_open(cluster, address)
         ]
         if found:
             yield found
 
 
-def is_open(reach: Reach, address: str) -> bool:
-    """Whether the page at ``address``, which names no queue, is for who has this ``reach``."""
+def is_open(cluster: Cluster, address: str) -> bool:
+    """Return whether the principal of ``cluster`` may open the page at ``address``, which names no queue."""
     view: Any = resolve(address).func
-    return reach.opens({}, obeys_limits=view.view_class.obeys_limits)
+    return cluster.allows(view.view_class.requirements())
 
 
 def _address(name: str, slug: str) -> str:

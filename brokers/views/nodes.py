@@ -22,6 +22,7 @@ from brokers.operations.maintenance import BringBack, DrainNode, KillNode, Resta
 from brokers.operations.membership import AddNode, OneNodeAMachine, RemoveNode, SpreadReplicas
 from brokers.operations.upgrade import Upgrade, versions
 from brokers.shared import naming
+from brokers.shared.authorization import VIEW
 from brokers.shared.installation import format_join_command
 from brokers.signals import acted
 from brokers.views.act import ActView, Unasked
@@ -35,6 +36,7 @@ FRESH: Final = 2
 class NodePage(Page):
     """What the stream says of one node."""
 
+    permission = VIEW
     template = "node/page.html"
     section = "nodes"
     partials: ClassVar[Sequence[str]] = (
@@ -78,6 +80,8 @@ class NodePage(Page):
 class UsageView(ClusterView):
     """What a node uses, asked for anew by the page every few seconds."""
 
+    permission_required = VIEW
+
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         name = self.names["node"]
         context = {"cluster": self.cluster, "name": name, **usage_of(self.cluster, name)}
@@ -113,6 +117,7 @@ def hangs(cluster: Cluster, state: State, name: str) -> bool:
 class NodesPage(Page):
     """All nodes."""
 
+    permission = VIEW
     template = "nodes/page.html"
     section = "nodes"
     record = Node

@@ -13,11 +13,12 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import get_object_or_404, redirect
 from django.utils.translation import gettext as _
 
+from brokers.adapters.base import QueueKey
 from brokers.live.page import Page
 from brokers.live.state import State
 from brokers.live.table import one_page, page_of
 from brokers.models import Cluster, Operation
-from brokers.operations import KINDS, export, operations_of, title_of, worker
+from brokers.operations import KINDS, edited_queue, export, operations_of, requirements_of, title_of, worker
 from brokers.operations.base import LongKind
 from brokers.operations.export import Export
 from brokers.operations.move import MoveVHost, rows_of
@@ -90,16 +91,26 @@ class OperationPage(Page):
     partials = ("operation/_operation.html",)
     changes_with = ("feed",)
 
+    def _operation(self) -> Operation | None:
+        return operations_of(self.cluster).select_related("who").filter(pk=self.names["pk"]).first()
+
+    def disclosed_queue(self) -> QueueKey | None:
+        operation = self._operation()
+        return None if operation is None else edited_queue(self.cluster, operation)
+
     def context(self, state: State) -> dict[str, Any]:
-        found = operations_of(self.cluster).select_related("who")
-        operation = found.filter(pk=self.names["pk"]).first()
+        operation = self._operation()
+        # The hub renders in its own thread, where only the scopes that identify the shared view may be used.
+        is_readable = operation is not None and self.cluster.readable.has(
+            operation.params.get("vhost", ""), operation.params.get("name", "")
+        )
         long = operation is not None and isinstance(KINDS.get(operation.kind), LongKind)
         redrive = operation if operation is not None and operation.kind == Redrive.name else None
         return {
             "operation": operation,
             "missing": operation is None,
             "moving": rows_of(operation.cursor) if operation and operation.kind == MoveVHost.name else (),
-            "originals": operation.readable_result.get("originals") if operation is not None else (),
+            "originals": operation.result.get("originals") if operation and is_readable else (),
             "came_back_to": came_back_to(redrive.params, redrive.result) if redrive else (),
             "run_search": run_search(redrive.params.get("run", "")) if redrive else "",
             "exported": operation is not None and export.path_of(operation.pk).exists(),
@@ -142,12 +153,12 @@ class ExportedView(ClusterView):
 
     permission_required = "brokers.operate_cluster"
     obeys_limits = True
-    reads_messages = True
     http_method_names = ["get", "options"]  # noqa: RUF012  as Django declares it
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         found = operations_of(self.cluster).filter(kind=Export.name, state=Operation.State.DONE)
         operation = get_object_or_404(found, pk=self.names["pk"])
+        self.cluster.authorize(requirements_of(operation))
         path = export.path_of(operation.pk)
         if not path.exists():
             raise Http404("the file was deleted after its time")
@@ -195,7 +206,9 @@ class OperationControlView(ClusterView):
         return self._show(request, done=True)
 
     def _operation(self) -> Operation:
-        return get_object_or_404(operations_of(self.cluster), pk=self.names["pk"])
+        operation = get_object_or_404(operations_of(self.cluster), pk=self.names["pk"])
+        self.cluster.authorize(requirements_of(operation))
+        return operation
 
     def _show(
         self, request: HttpRequest, trouble: str = "", status: int = 200, *, done: bool = False

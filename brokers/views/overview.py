@@ -9,14 +9,14 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
-from django.contrib.auth.decorators import permission_required
+from django.contrib.auth.mixins import PermissionRequiredMixin
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
-from django.views.decorators.http import require_safe
+from django.views import View
 
 from brokers.demo import shop
 from brokers.live import charts, placement
@@ -24,6 +24,9 @@ from brokers.live.page import Context, Page, Part, RecentActivity, Rows
 from brokers.live.state import State
 from brokers.models import Cluster
 from brokers.operations.maintenance import DrainNode
+from brokers.shared.authorization import (
+    VIEW,
+)
 from brokers.shared.naming import is_own
 from brokers.views import navigation
 from brokers.views.demo import demo_guide
@@ -52,6 +55,7 @@ class Reminder:
 class OverviewPage(Page):
     """The cluster as a whole."""
 
+    permission = VIEW
     template = "overview/page.html"
     section = "overview"
 
@@ -147,12 +151,14 @@ class OverviewPage(Page):
         return reverse(name, args=(self.cluster.slug, *args))
 
 
-@require_safe
-@permission_required("brokers.view_cluster", raise_exception=True)
-def home(request: HttpRequest) -> HttpResponse:
-    """To what stands first in the rail; a word of advice when no cluster is entered."""
-    clusters = Cluster.objects.order_by("created").reached_by(request.user, "brokers.view_cluster")
-    if not clusters:
-        return render(request, "overview/no_cluster.html")
-    (_section, address), *_others = next(navigation.groups_for(request.user, clusters[0]))
-    return redirect(address)
+class HomeView(PermissionRequiredMixin, View):
+    """Redirects to the first page of the sidebar, or explains how to add a cluster if there is none."""
+
+    permission_required = VIEW
+
+    def get(self, request: HttpRequest) -> HttpResponse:
+        clusters = Cluster.objects.order_by("created").reached_by(request.user, VIEW)
+        if not clusters:
+            return render(request, "overview/no_cluster.html")
+        (_section, address), *_others = next(navigation.groups_for(clusters[0]))
+        return redirect(address)

@@ -24,6 +24,7 @@ from brokers.live.ranking import Choice, Sort
 from brokers.live.state import Delta, State
 from brokers.live.table import Column, Table, cut
 from brokers.models import Cluster
+from brokers.shared.authorization import VIEW
 from brokers.shared.naming import queue_name
 from brokers.views.queue_acts import value_of
 from brokers.views.queue_filters import (
@@ -123,6 +124,7 @@ class QueueRow:
 class QueuesPage(Page):
     """A page of the table of queues. ``sort`` is a column, with "-" before it for the largest first."""
 
+    permission = VIEW
     template = "queues/page.html"
     obeys_limits = True
     section = "queues"
@@ -200,6 +202,7 @@ class OneQueuePage(Page):
     """What the pages of one queue have in common. One that is gone leaves a page that says so and comes to life
     if it returns."""
 
+    permission = VIEW
     section = "queues"
     obeys_limits = True
     tab = ""

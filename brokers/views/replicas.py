@@ -20,6 +20,7 @@ from brokers.live.state import State
 from brokers.live.table import Column, Table, sliced
 from brokers.operations.membership import ReplicaChange
 from brokers.operations.placement import candidates_of, replica_on
+from brokers.shared.authorization import VIEW
 from brokers.shared.naming import queue_name
 from brokers.views.base import ClusterView
 from brokers.views.fields import read_filters
@@ -52,6 +53,7 @@ WORDS: Final = {
 class ReplicasPage(Page):
     """A page of the matrix."""
 
+    permission = VIEW
     template = "replicas/page.html"
     section = "nodes"
     record = Queue

@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 
 from brokers.live.page import Page
 from brokers.models import SavedView
+from brokers.shared.authorization import VIEW
 from brokers.views.base import ClusterView
 from brokers.views.connections import AllConsumersPage, ChannelsPage, ConnectionsPage
 from brokers.views.queues import QueuesPage
@@ -33,6 +34,7 @@ QUERY: Final = 2000
 class SavedViewsView(ClusterView):
     """POST keeps a view (``name``, ``query``) of the list ``page``, or lets one go (``drop``, its name)."""
 
+    permission_required = VIEW
     obeys_limits = True
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:

@@ -24,6 +24,7 @@ from brokers.live.state import State
 from brokers.live.watcher import state_of
 from brokers.models import Event
 from brokers.operations import counted, operations_of
+from brokers.shared.authorization import VIEW
 from brokers.shared.naming import queue_name
 from brokers.views import navigation
 from brokers.views.base import ClusterView
@@ -53,6 +54,7 @@ class Hit:
 class SearchView(ClusterView):
     """Results as a part of a page (for HTMX), or as a page of their own."""
 
+    permission_required = VIEW
     obeys_limits = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
@@ -75,7 +77,7 @@ class SearchView(ClusterView):
         yield _("Messages"), self._messages()
 
     def _sections(self, words: list[str]) -> list[Hit]:
-        groups = navigation.groups_for(self.request.user, self.cluster)
+        groups = navigation.groups_for(self.cluster)
         return [
             Hit(section.title, address, icon=section.name)
             for group in groups
@@ -187,6 +189,7 @@ AT_ONCE: Final = 50
 class MessageSearchView(ClusterView):
     """The page, or the next rows of its table."""
 
+    permission_required = VIEW
     needs = "replay"
     obeys_limits = True
     reads_messages = True
@@ -206,6 +209,10 @@ class MessageSearchView(ClusterView):
             context |= self._look(text, queues, at, before)
         template = "search/_messages.html" if "name" in form and self.in_dialog else "search/messages.html"
         return render(request, template, context)
+
+    def audit_message_access(self) -> None:
+        if self.request.GET.get("search", "").strip():
+            super().audit_message_access()
 
     def _look(self, text: str, queues: list[QueueKey], at: int, before: int | None) -> dict[str, Any]:
         """What is found from a queue on, in it before a position; and where to go on."""

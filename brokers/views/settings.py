@@ -15,7 +15,10 @@ from brokers.adapters.base import ClusterError
 from brokers.live.page import AskingPage, Page
 from brokers.live.state import State
 from brokers.models import Cluster
-from brokers.operations.base import MANAGE
+from brokers.shared.authorization import (
+    MANAGE,
+    VIEW,
+)
 from brokers.views.base import ClusterView, FormView
 from brokers.views.cluster_form import ClusterForm
 
@@ -23,6 +26,7 @@ from brokers.views.cluster_form import ClusterForm
 class SettingsPart(Page):
     """A page of the settings. It changes when somebody has done something."""
 
+    permission = VIEW
     section = "settings"
     changes_with: ClassVar[Sequence[str]] = ("feed",)
 

@@ -22,6 +22,7 @@ from brokers.live.page import AskingPage
 from brokers.live.state import State
 from brokers.live.table import Column, Table
 from brokers.live.watcher import state_of
+from brokers.shared.authorization import VIEW
 from brokers.views.listing import ListingPage, column
 
 EVERY = 4.0
@@ -37,6 +38,7 @@ def busiest_vhost(vhosts: Mapping[str, int]) -> str:
 class DrawingPage(AskingPage):
     """A page with a drawing of one virtual host."""
 
+    permission = VIEW
     section = "topology"
     every = EVERY
 
@@ -227,6 +229,7 @@ class ExchangePage(DrawingPage):
 class PoliciesPage(AskingPage):
     """Policies and operator policies of all virtual hosts."""
 
+    permission = VIEW
     template = "topology/policies.html"
     section = "topology"
     every = EVERY

@@ -10,12 +10,17 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from brokers.models import Cluster
+from brokers.shared.authorization import (
+    ALL_CLUSTERS,
+    Principal,
+    Requirement,
+    authorize,
+)
 from brokers.signals import acted
 from monitoring import signals
 from monitoring.alerting import builtin
@@ -137,10 +142,8 @@ def _changed(row: Alert, alert: Alert, who: Any, state: str, note: str, kind: st
 
 def _check_reach(row: Quiet, who: Any) -> None:
     """Raises ``PermissionDenied`` when it is of all clusters and ``who`` does not reach all of them."""
-    if row.cluster is None and not all(
-        cluster.reach_of(who, "monitoring.handle_alert").whole for cluster in Cluster.objects.all()
-    ):
-        raise PermissionDenied
+    if row.cluster is None:
+        authorize(Principal(who), "", [Requirement("monitoring.handle_alert", ALL_CLUSTERS)])
 
 
 def _begin(row: Quiet, kind: str, more: Mapping[str, Any]) -> None:

@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 
 from brokers.live.charts import Annotation
 from brokers.shared import spreadsheet
+from brokers.shared.authorization import VIEW
 from brokers.views.base import ClusterView
 from brokers.views.download import as_file
 from monitoring.series import store
@@ -25,6 +26,8 @@ ROWS: Final = 4000
 class SeriesView(ClusterView):
     """The series that the query asks for (``series_chosen``), and what happened meanwhile."""
 
+    permission_required = VIEW
+
     def get(self, request: HttpRequest, **kwargs: str) -> JsonResponse:
         asked = asked_of(request)
         found = lines(self.cluster, asked)
@@ -34,6 +37,8 @@ class SeriesView(ClusterView):
 class SeriesCsvView(ClusterView):
     """The same as CSV: a row a moment, a column a series; the extremes beside the means where there are any."""
 
+    permission_required = VIEW
+
     def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
         asked = asked_of(request)
         columns, rows = table(lines(self.cluster, asked, ROWS))
@@ -42,6 +47,8 @@ class SeriesCsvView(ClusterView):
 
 class SubjectsView(ClusterView):
     """Names of subjects of ``?kind=`` that contain ``?q=``, for completing what somebody types."""
+
+    permission_required = VIEW
 
     def get(self, request: HttpRequest, **kwargs: str) -> JsonResponse:
         kind, text = request.GET.get("kind", "queue"), request.GET.get("q", "").strip()[:200]

@@ -16,6 +16,7 @@ from brokers.live.state import State
 from brokers.live.table import PAGE_SIZE, one_page, page_of
 from brokers.models import Cluster, Event, Operation
 from brokers.operations import operations_of
+from brokers.shared.authorization import VIEW
 from brokers.views.fields import shown_moment
 from monitoring.models import Alert
 from monitoring.views import alerts_chosen
@@ -87,6 +88,7 @@ def before(cluster: Cluster, end: datetime | None, count: int) -> list[Happening
 class EventsPage(Page):
     """The time line of the overview, as far back as it is kept."""
 
+    permission = VIEW
     template = "events/page.html"
     section = "overview"
     changes_with = ("feed",)

@@ -16,6 +16,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
+from brokers.shared.authorization import VIEW
 from brokers.views.base import ClusterView
 from monitoring.models import Series
 from monitoring.series import store
@@ -83,6 +84,8 @@ def choices(asked: SeriesQuery) -> dict[str, Any]:
 
 class ExploreView(ClusterView):
     """The page. Without script it is a form that asks for itself."""
+
+    permission_required = VIEW
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         asked = chosen(request.GET)

@@ -25,6 +25,10 @@ from django.views.decorators.csrf import csrf_exempt
 
 from brokers.adapters.base import ClusterError, ClusterUnavailable, NotFound
 from brokers.models import Cluster
+from brokers.shared.authorization import (
+    AccessDenied,
+)
+from brokers.views.base import authorized_cluster, page_requirements
 from mqconsole.people.address import client_address
 from mqconsole.people.models import ApiToken
 from mqconsole.people.second_factor import is_missing
@@ -72,6 +76,8 @@ class ApiView(View):
             return _error(error)
         except Http404 as error:
             return _error(ApiError(404, "not-found", str(error) or "there is nothing at this address"))
+        except AccessDenied as error:
+            return _error(ApiError(403, "owner", str(error)))
         except PermissionDenied:
             return _error(ApiError(403, "owner", "the token's owner may not do this, or not to these queues"))
         except NotFound as error:
@@ -109,14 +115,8 @@ class ApiView(View):
         Raises ``PermissionDenied``, and ``Http404``: whether there is another one is none of the token's business.
         """
         permission = permission or RIGHTS[self.scopes["POST" if self.request.method == "POST" else "GET"]]
-        if not self.token.owner.has_perm(permission):
-            raise PermissionDenied
-        found = self.token.visible_clusters().reached_by(self.token.owner, permission, slug)
-        if not found:
-            raise Http404(f"there is no cluster {slug!r:.60} for this token")
-        if not found[0].reach.opens(self.kwargs, obeys_limits=self.obeys_limits):
-            raise PermissionDenied
-        return found[0]
+        requirements = page_requirements(permission, self.obeys_limits)
+        return authorized_cluster(self.token.principal, requirements, {**self.kwargs, "cluster": slug})
 
     def body(self) -> dict[str, Any]:
         """The request's JSON object. Raises ``ApiError``."""

@@ -109,7 +109,7 @@ class MetricsView(View):
             return list(Cluster.objects.all())
         token = authenticate(request)
         need(token, ApiToken.Scope.METRICS)
-        found = token.visible_clusters().reached_by(token.owner, SEE)
+        found = Cluster.objects.reached_by(token.principal, SEE)
         return [cluster for cluster in found if cluster.reach.whole]
 
 

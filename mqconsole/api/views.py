@@ -12,8 +12,9 @@ from django.utils import timezone
 
 from brokers.adapters.base import Refused
 from brokers.adapters.listing import finds
+from brokers.message_audit import record_message_access
 from brokers.models import Cluster, Operation
-from brokers.operations import KINDS, operations_of, runner, worker
+from brokers.operations import KINDS, edited_queue, operations_of, requirements_of, runner, worker
 from brokers.operations.base import Kind, LongKind, Plan
 from brokers.operations.parameters import optional, read, schema_of
 from mqconsole.api.base import ApiError, ApiView, reply
@@ -91,7 +92,7 @@ class ClustersView(ApiView):
     """The clusters that the token may see."""
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        found = self.token.visible_clusters().reached_by(self.token.owner, SEE)
+        found = Cluster.objects.reached_by(self.token.principal, SEE)
         return reply({"clusters": [_cluster(row) for row in found]})
 
 
@@ -168,13 +169,15 @@ class OperationsApiView(ApiView):
         sent = request.headers.get("Idempotency-Key", "")
         if len(sent) > LONGEST_KEY:
             raise ApiError(400, "key", f"Idempotency-Key has {LONGEST_KEY} characters at most")
-        if (known := runner.begun(who, sent)) is not None:
+        try:
+            known = None if data["dry_run"] else runner.begun(KINDS[data["kind"]], row, who, sent)
+        except runner.KeyReused as error:
+            raise ApiError(422, "key", str(error)) from error
+        if known is not None:
             return reply(_operation(known))
         kind, params, secret = wanted(data)
-        if not data["dry_run"]:
-            row = self.cluster(cluster, kind.permission)
-            if kind.destroys(params):
-                self.need_proof()
+        if not data["dry_run"] and kind.destroys(params):
+            self.need_proof()
         plan = planned(kind, row, params)
         if data["dry_run"]:
             return reply({"plan": _plan(plan.as_json())})
@@ -211,7 +214,13 @@ class OperationApiView(ApiView):
     obeys_limits = True
 
     def get(self, request: HttpRequest, cluster: str, pk: int) -> HttpResponse:
-        return reply(_operation(_find(self.cluster(cluster), pk)))
+        row = self.cluster(cluster)
+        operation = _find(row, pk)
+        data = _operation(operation)
+        if operation.result.get("originals") and (queue := edited_queue(row, operation)):
+            record_message_access(row, "viewed", queue)
+            data["result"] = operation.result
+        return reply(data)
 
 
 class ControlApiView(ApiView):
@@ -221,7 +230,9 @@ class ControlApiView(ApiView):
     http_method_names = ["post"]  # noqa: RUF012  as Django declares it
 
     def post(self, request: HttpRequest, cluster: str, pk: int) -> HttpResponse:
-        row, data = _find(self.cluster(cluster), pk), self.body()
+        authorized = self.cluster(cluster)
+        row, data = _find(authorized, pk), self.body()
+        authorized.authorize(requirements_of(row))
         if not isinstance(KINDS.get(row.kind), LongKind) or row.state not in Operation.OPEN:
             raise ApiError(409, "over", "there is nothing to steer any more")
         match data.get("act"):
@@ -284,7 +295,7 @@ def _operation(row: Operation) -> dict[str, Any]:
         "progress": row.progress,
         "step": row.step,
         "plan": _plan(row.plan),
-        "result": row.readable_result,
+        "result": {name: value for name, value in row.result.items() if name != "originals"},
         "error": row.error,
         "reason": row.reason,
         "who": row.who.get_username() if row.who else None,

@@ -62,11 +62,16 @@ def _operations(sender: object, pks: Iterable[int], **kwargs: Any) -> None:
         last = Event.objects.filter(operation=row.pk, kind__startswith=STATES).order_by("-seq").first()
         if last is not None and last.kind == kind:
             continue
-        by = actor()
-        if not by.name and row.who is not None:
-            by = Actor(row.who.get_username(), by.token, by.address)
-        subject = f"{row.kind}: {row.target}"
+        by, subject = _actor_or(row.who), f"{row.kind}: {row.target}"
         append(kind, subject, by=by, cluster=row.cluster.slug, operation=row.pk, details=facts(row))
+
+
+def _actor_or(user: Any) -> Actor:
+    """Return the actor of the current HTTP request, or ``user`` if there is none."""
+    current = actor()
+    if current.name or user is None:
+        return current
+    return Actor(user.get_username(), current.token, current.address)
 
 
 def _acted(
@@ -76,9 +81,10 @@ def _acted(
     cluster: str = "",
     operation: int | None = None,
     details: Mapping[str, Any] | None = None,
+    user: Any = None,
     **kwargs: Any,
 ) -> None:
-    append(kind, subject, cluster=cluster, operation=operation, details=details)
+    append(kind, subject, by=_actor_or(user), cluster=cluster, operation=operation, details=details)
 
 
 def _of(request: HttpRequest | None, name: str) -> Actor:

@@ -14,6 +14,7 @@ from mqconsole.audit.models import Event
 GROUPS: Final = {
     "operation": gettext_lazy("operations"),
     "exports": gettext_lazy("exported messages"),
+    "messages": gettext_lazy("messages"),
     "people": gettext_lazy("people"),
     "roles": gettext_lazy("roles"),
     "tokens": gettext_lazy("API tokens"),
@@ -31,6 +32,7 @@ DONE: Final = {
     "added": gettext_lazy("added"),
     "changed": gettext_lazy("changed"),
     "deleted": gettext_lazy("deleted"),
+    "downloaded": gettext_lazy("downloaded"),
     "factor-added": gettext_lazy("second factor added"),
     "factor-removed": gettext_lazy("second factor removed"),
     "factor-renewed": gettext_lazy("second factor renewed"),
@@ -46,6 +48,7 @@ DONE: Final = {
     "retried": gettext_lazy("sent again"),
     "rights-given": gettext_lazy("rights given"),
     "rights-taken": gettext_lazy("rights taken away"),
+    "searched": gettext_lazy("searched"),
     "sign-in-failed": gettext_lazy("sign-in failed"),
     "signed-in": gettext_lazy("signed in"),
     "signed-out": gettext_lazy("signed out"),
@@ -55,6 +58,7 @@ DONE: Final = {
     "switched-on": gettext_lazy("switched on"),
     "taken": gettext_lazy("downloaded"),
     "tested": gettext_lazy("tested"),
+    "viewed": gettext_lazy("viewed"),
     "window-ended": gettext_lazy("maintenance ended"),
     "window-planned": gettext_lazy("maintenance planned"),
 }

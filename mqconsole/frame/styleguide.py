@@ -6,11 +6,11 @@ from datetime import timedelta
 from typing import Any
 
 from django.conf import settings
-from django.core.exceptions import PermissionDenied
+from django.contrib.auth.mixins import PermissionRequiredMixin
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils import timezone
-from django.views.decorators.http import require_safe
+from django.views import View
 
 from brokers.live.table import Slice
 from brokers.models import Cluster
@@ -18,12 +18,16 @@ from brokers.views import client_snippets
 from mqconsole.people.roles import MANAGE
 
 
-@require_safe
-def styleguide(request: HttpRequest) -> HttpResponse:
-    """For admins, and for everybody when the console runs in its debug mode."""
-    if not (settings.DEBUG or request.user.has_perm(MANAGE)):
-        raise PermissionDenied
-    return render(request, "styleguide/page.html", _context())
+class StyleguideView(PermissionRequiredMixin, View):
+    """Shows all UI components to administrators and, in debug mode, to every user."""
+
+    permission_required = MANAGE
+
+    def has_permission(self) -> bool:
+        return settings.DEBUG or super().has_permission()
+
+    def get(self, request: HttpRequest) -> HttpResponse:
+        return render(request, "styleguide/page.html", _context())
 
 
 def _context() -> dict[str, Any]:

@@ -13,10 +13,17 @@ from django.contrib.auth.models import AbstractUser
 from django.db import models
 from django.utils import timezone
 from django.utils.crypto import salted_hmac
+from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
-from brokers.models import Cluster, ClusterQuerySet
-from mqconsole.people.roles import ADMIN, SHIPPED
+from brokers.models import Cluster
+from brokers.shared.authorization import (
+    MANAGE,
+    OPERATE,
+    READ,
+    Principal,
+)
+from mqconsole.people.roles import ADMIN, HANDLE, SHIPPED
 
 SALT: Final = "mqconsole.people.session"
 
@@ -132,10 +139,17 @@ class ApiToken(models.Model):
         """As which a key is kept."""
         return hashlib.sha256(key.encode()).hexdigest()
 
-    def visible_clusters(self) -> ClusterQuerySet:
-        """The clusters that it is for. One whose clusters are deleted sees none, not all."""
-        every = Cluster.objects.all()
-        return every if self.all_clusters else every.filter(pk__in=self.clusters.values("pk"))
+    @cached_property
+    def principal(self) -> Principal:
+        """The owner, restricted to this token's clusters and scope."""
+        clusters = None if self.all_clusters else frozenset(self.clusters.values_list("slug", flat=True))
+        withheld: dict[str, set[str]] = {
+            self.Scope.ADMIN: set(),
+            self.Scope.OPERATE: {MANAGE},
+            self.Scope.READ: {MANAGE, OPERATE, HANDLE},
+            self.Scope.METRICS: {MANAGE, OPERATE, HANDLE, READ},
+        }
+        return Principal(self.owner, clusters, frozenset(withheld[self.scope]))
 
     @property
     def state(self) -> str:

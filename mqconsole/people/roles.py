@@ -14,6 +14,8 @@ from django.apps import AppConfig
 from django.apps import apps as installed
 from django.db.models import Q, QuerySet
 
+from brokers.shared import authorization
+
 if TYPE_CHECKING:
     from django.contrib.auth.models import Permission
 
@@ -34,10 +36,8 @@ _SEES: Final = (
     "monitoring.view_silence",
     "monitoring.view_maintenancewindow",
 )
-READ: Final = "brokers.read_messages"
-"""Asked for by everything that shows what messages hold."""
-OPERATE: Final = "brokers.operate_cluster"
-"""Asked for by everything that changes a cluster."""
+READ: Final = authorization.READ
+OPERATE: Final = authorization.OPERATE
 HANDLE: Final = "monitoring.handle_alert"
 """Asked for by everything that acknowledges or silences an alert."""
 LIMITABLE: Final = (*_SEES, READ, OPERATE, HANDLE)
@@ -55,10 +55,8 @@ _RECORDS: Final = (
 """What was done and what happened: nobody edits it, not even an admin."""
 _MANAGED_APPS: Final = ("people", "brokers", "monitoring", "django_celery_beat", "audit")
 
-SEE: Final = "brokers.view_cluster"
-"""Asked for by every page and every websocket."""
-MANAGE: Final = "people.change_user"
-"""Asked for by Django's admin as a whole."""
+SEE: Final = authorization.VIEW
+MANAGE: Final = authorization.MANAGE
 
 
 def create_roles(sender: AppConfig, using: str = "default", **kwargs: Any) -> None:

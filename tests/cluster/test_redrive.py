@@ -122,6 +122,18 @@ def test_found_grouped_and_sent_back_where_they_came_from(cluster: Cluster) -> N
     assert not any("x-redrive-duplicate" in p.headers for _, p, _ in got)
 
 
+def test_a_confined_redrive_does_not_follow_a_forged_x_death_header(cluster: Cluster) -> None:
+    fail(cluster, 3, "own", "own.dead")
+    with channel_on(cluster, cluster.names[0]) as channel:
+        channel.queue_declare("foreign", durable=True)
+        channel.confirm_delivery()
+        forged = pika.BasicProperties(headers={"x-death": [{"queue": "foreign", "reason": "rejected"}]})
+        channel.basic_publish("", "own.dead", b"injected", forged)
+    answer = call(cluster, "redrive", "own.dead", run="confined", allowed_origins=["own"])
+    assert (answer["done"], answer["kept"]) == (3, {"from a queue that the plan did not include": 1})
+    assert take(cluster, "foreign") == []
+
+
 def test_elsewhere_edited_and_discarded(cluster: Cluster) -> None:
     fail(cluster, 9, "work2", "dead2")
     rows = call(cluster, "browse", "dead2")["messages"]

@@ -141,7 +141,8 @@ def test_the_same_is_never_begun_twice(
 
 @pytest.mark.parametrize("kind", PLANNED)
 def test_its_plan_is_shown(send: Callable[..., tuple[int, dict[str, Any]]], kind: str) -> None:
-    status, answer = send(kind, PLANNED[kind], scope="operate", proven=False, dry_run=True)
+    scope = "admin" if KINDS[kind].access.administers else "operate"
+    status, answer = send(kind, PLANNED[kind], scope=scope, proven=False, dry_run=True)
     assert status == 200, answer
     assert answer["plan"]["lines"] or answer["plan"]["warnings"] or answer["plan"]["refusal"]
     assert not Operation.objects.exists()
@@ -154,7 +155,7 @@ def test_what_cannot_be_taken_back_needs_a_proof(
     made = KINDS[kind]
     destroys = made.destroys(read(made.parameters or {}, PLANNED[kind]))
     status, answer = send(kind, PLANNED[kind], scope="operate", proven=False)
-    assert (status == 403) == destroys, answer
+    assert (status == 403) == (destroys or bool(made.access.administers)), answer
     assert (send(kind, PLANNED[kind], scope="admin", proven=False)[0] == 403) == destroys
     assert send(kind, PLANNED[kind], scope="read")[0] == 403
 

@@ -22,7 +22,7 @@ from monitoring.views.alerts import CHANGE_RULES
 from mqconsole.asgi import application
 from mqconsole.people.models import ApiToken, User
 from mqconsole.people.roles import HANDLE, MANAGE, OPERATE
-from tests.addresses import path_of, patterns
+from tests.addresses import path_of, patterns, permissions_of
 from tests.console.fake import FakeCluster
 from tests.patience import PATIENCE
 
@@ -45,14 +45,13 @@ NEEDS: Final = {
         "openid_connect_login", "openid_connect_callback", "socialaccount_login_cancelled", "account_inactive",
     },
     SELF: {
-        "home", "profile", "logout", "account_reauthenticate", "password-change", "tokens", "token-revoke",
+        "profile", "logout", "account_reauthenticate", "password-change", "tokens", "token-revoke",
         "mfa_index",
         "mfa_reauthenticate", "mfa_activate_totp", "mfa_deactivate_totp", "mfa_view_recovery_codes",
         "mfa_generate_recovery_codes", "mfa_download_recovery_codes", "mfa_list_webauthn", "mfa_add_webauthn",
         "mfa_edit_webauthn", "mfa_remove_webauthn", "mfa_reauthenticate_webauthn",
     },
     NEAR: {"metrics", "metrics-per-object", "metrics-detailed"},
-    MANAGES: {"styleguide"},
 }  # fmt: skip
 """Addresses whose views say no ``permission_required``."""
 
@@ -68,10 +67,12 @@ def _need(name: str, pattern: URLPattern) -> str:
     if name.startswith("api-"):
         return TOKEN
     view = getattr(pattern.callback, "view_class", None)
-    wanted = getattr(view, "permission_required", None)
-    if wanted is not None:
-        see = READ if getattr(view, "reads_messages", False) else SEE
-        return {OPERATE: ACT, HANDLE: ACT, MANAGE: MANAGES, CHANGE_RULES: MANAGES}.get(wanted, see)
+    if required := permissions_of(view):
+        if required & {MANAGE, CHANGE_RULES}:
+            return MANAGES
+        if required & {OPERATE, HANDLE}:
+            return ACT
+        return READ if "brokers.read_messages" in required else SEE
     found = [need for need, names in NEEDS.items() if name in names]
     assert found, f"{name} is a new address whose view needs no permission: enter in NEEDS what it needs"
     return found[0]

@@ -24,6 +24,9 @@ from brokers.operations.publish import PublishMessage
 from brokers.operations.redrive import Redrive
 from brokers.operations.replay import ReplayKind
 from brokers.operations.topology import ReleaseDelayed
+from brokers.shared.authorization import (
+    Principal,
+)
 from brokers.shared.reach import Reach
 from brokers.views.base import page_at
 from mqconsole.people.models import ApiToken, User
@@ -39,7 +42,7 @@ NUMBER: Final = 77
 """Of an operation and an alert about the other queue."""
 ABOUT_OTHER: Final = {
     **{"vhost": "/", "name": OTHER, "queues": [["/", OWN], ["/", OTHER]]},
-    **{"exchange": "", "routing_key": OTHER, "properties": {}},
+    **{"exchange": "", "routing_key": OTHER, "properties": {}, "backup": "b", "to_cluster": "other"},
 }
 """Parameters that name it, whatever an operation calls them."""
 
@@ -132,9 +135,9 @@ def test_no_operation_touches_another_queue(
 def test_messages_are_sent_to_no_other_queue(limited: User, row: Cluster) -> None:
     cluster, own = reached(row, limited), {"vhost": "/", "name": OWN}
     into_own = {**own, "exchange": "", "routing_key": OWN, "properties": {}}
-    PublishMessage().check_reach(cluster, into_own)
-    ReplayKind().check_reach(cluster, own)
-    Redrive().check_reach(cluster, own)
+    cluster.authorize(PublishMessage().requirements(cluster, into_own))
+    cluster.authorize(ReplayKind().requirements(cluster, own))
+    cluster.authorize(Redrive().requirements(cluster, own))
     for kind, params in (
         (PublishMessage(), {**into_own, "exchange": "amq.fanout"}),
         (PublishMessage(), {**into_own, "properties": {"headers": {"CC": [OTHER]}}}),
@@ -144,7 +147,7 @@ def test_messages_are_sent_to_no_other_queue(limited: User, row: Cluster) -> Non
         (ReleaseDelayed(), own),  # the name is an exchange's
     ):
         with pytest.raises(PermissionDenied):
-            kind.check_reach(cluster, params)
+            cluster.authorize(kind.requirements(cluster, params))
 
 
 def test_what_is_within_reach_is_seen_and_done(limited: User, row: Cluster, fake: FakeCluster) -> None:
@@ -166,8 +169,8 @@ def test_what_is_within_reach_is_seen_and_done(limited: User, row: Cluster, fake
 def test_roles_add_up(row: Cluster, limited: User) -> None:
     limited.groups.add(Group.objects.get(name="viewer"))
     person = User.objects.get(pk=limited.pk)
-    assert row.reach_of(person, SEE).whole
-    assert row.reach_of(person, OPERATE) == Reach(frozenset({("*", "shop-*")}))
+    assert Principal(person).scope(SEE, row.slug).whole
+    assert Principal(person).scope(OPERATE, row.slug) == Reach(frozenset({("*", "shop-*")}))
 
 
 def test_a_limit_to_other_clusters_leaves_nothing_of_this_one(row: Cluster, limited: User) -> None:

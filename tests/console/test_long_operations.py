@@ -18,7 +18,7 @@ from brokers import models
 from brokers.adapters.base import Cluster, ClusterUnavailable, OutcomeUnknown, Refused
 from brokers.models import Operation
 from brokers.operations import KINDS, runner, worker
-from brokers.operations.base import Job, LongKind, Plan, Step
+from brokers.operations.base import WRITES_CLUSTER, Job, LongKind, Plan, Step
 from brokers.shared import leases
 from tests.patience import until
 
@@ -27,6 +27,7 @@ class Counting(LongKind):
     """Counts to ``params["to"]``; ``between`` is called before each number."""
 
     name: ClassVar[str] = "counting"
+    access = WRITES_CLUSTER
     title: ClassVar[str] = "Count"
     done_to = "{to}"
 

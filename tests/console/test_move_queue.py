@@ -27,6 +27,7 @@ from brokers.operations.base import Job, Plan, Step, refuse
 from brokers.operations.move import MoveQueue, MoveVHost, definitions_of
 from brokers.operations.move_plan import newly_limited
 from brokers.operations.move_way import Passage, Way
+from brokers.shared.authorization import OPERATE, AccessDenied
 from brokers.shared.safe_http import Response
 from mqconsole.people.models import User
 from tests.console.fake import FakeCluster, queue
@@ -195,8 +196,10 @@ def test_nobody_moves_a_queue_to_a_cluster_beyond_their_reach(
     RoleLimit.objects.create(role=role, clusters="local")
     user = person("")
     user.groups.add(role)
-    (found,) = Cluster.objects.reached_by(user, MoveQueue.permission, "local")
-    assert plan(found).refusal == "There is no other cluster shop."
+    (found,) = Cluster.objects.reached_by(user, OPERATE, "local")
+    assert found.others() == []
+    with pytest.raises(AccessDenied):
+        plan(found)
 
 
 def test_rabbitmq_gets_the_arguments_that_a_type_of_queue_takes() -> None:

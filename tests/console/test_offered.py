@@ -12,7 +12,7 @@ from django.urls import Resolver404, resolve, reverse
 
 from brokers.models import Cluster, Operation
 from mqconsole.people.models import User
-from tests.addresses import path_of, patterns
+from tests.addresses import path_of, patterns, permissions_of
 from tests.console.alerts import lagging, node_down
 from tests.console.fake import FakeCluster, queue
 from tests.console.fake_clients import channel, connection, consumer
@@ -69,8 +69,7 @@ def forbidden(found: set[str], user: User) -> Iterator[str]:
             view = getattr(resolve(address.partition("?")[0]).func, "view_class", None)
         except Resolver404:
             continue
-        needed = getattr(view, "permission_required", None)
-        if needed and not user.has_perm(needed):
+        if not user.has_perms(permissions_of(view)):
             yield address
 
 

@@ -21,7 +21,7 @@ from brokers.adapters.base import Cluster as Port
 from brokers.adapters.base import ClusterError, Refused
 from brokers.models import Cluster, Operation
 from brokers.operations import KINDS, runner, worker
-from brokers.operations.base import Job, LongKind, Plan, Step
+from brokers.operations.base import WRITES_CLUSTER, Job, LongKind, Plan, Step
 from brokers.shared import trace_context
 from brokers.tasks import resume_operations, run_operation
 from brokers.views.act import seen_of
@@ -88,6 +88,7 @@ class Count(LongKind):
     """Three steps, the last of which fails when that is asked for."""
 
     name = "count"
+    access = WRITES_CLUSTER
     title = "Count"
 
     def plan(self, row: Cluster, cluster: Port, params: Mapping[str, Any]) -> Plan:

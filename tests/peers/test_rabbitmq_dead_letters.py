@@ -98,6 +98,17 @@ def test_a_run_that_moves_comes_past_what_can_not_be_sent(cluster: Cluster, prog
     assert batches[-1].kept == {f"from queue {programs.mail!r}, which is no more": LETTERS // 2}
 
 
+def test_a_confined_redrive_returns_messages_only_to_the_allowed_queues(
+    cluster: Cluster, programs: Programs
+) -> None:
+    programs.fail()
+    key, onward = ("/", programs.dead), Onward(allowed_origins=frozenset({programs.orders}))
+    chosen = Chosen(cluster.dead_letters().groups(key).end)
+    done = cluster.dead_letters().redrive(key, "run", chosen, 0, LETTERS, onward, watch=0)
+    assert done.count == LETTERS // 2
+    assert done.kept == {"from a queue that the plan did not include": LETTERS // 2}
+
+
 def test_a_queue_is_not_looked_into_where_that_could_cost_messages(
     cluster: Cluster, programs: Programs, monkeypatch: pytest.MonkeyPatch
 ) -> None:

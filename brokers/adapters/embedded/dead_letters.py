@@ -92,6 +92,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
             "to_queue": onward.queue,
             "exchange": onward.exchange,
             "routing_key": onward.key,
+            "allowed_origins": None if onward.allowed_origins is None else sorted(onward.allowed_origins),
             "watch": watch,
             "unsure": unsure,
             "edit": edit,

@@ -33,6 +33,7 @@ _TEXTS = (
     gettext_noop("refused by a full queue"),
     gettext_noop("without a word of where it came from"),
     gettext_noop("from queue %(name)s, which is no more"),
+    gettext_noop("from a queue that the plan did not include"),
     gettext_noop("its exchange is no more"),
     gettext_noop("no queue takes it"),
     gettext_noop("routing exceeds the work limit"),

@@ -103,8 +103,12 @@ class Republisher:
         header, body = letter.delivery.header, letter.delivery.body
         headers = decode_properties(header).headers or {}
         origin = origin_of(headers)
-        if order.onward == Onward() and origin is None:
+        if order.onward.is_return and origin is None:
             kept[gettext_noop("without a word of where it came from")] += 1
+            return 0
+        allowed = order.onward.allowed_origins
+        if allowed is not None and origin is not None and origin.queue not in allowed:
+            kept[gettext_noop("from a queue that the plan did not include")] += 1
             return 0
         if order.edit is not None:
             try:
@@ -129,7 +133,7 @@ def _way(letter: TakenMessage, origin: LastDeath | None, onward: Onward) -> tupl
 
 
 def _nowhere(letter: TakenMessage, order: SendOptions) -> str:
-    if order.onward == Onward():
+    if order.onward.is_return:
         return gettext_noop("from queue %(name)s, which is no more") % {"name": repr(letter.cause.queue)}
     return gettext_noop("no queue takes it")
 

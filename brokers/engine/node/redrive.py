@@ -45,7 +45,7 @@ from brokers.engine.node.causes import cause_of, origin_of
 from brokers.engine.node.history import Kept, position_at
 from brokers.engine.node.messages_api import describe, payload_from, properties_from
 from brokers.engine.node.pacing import Pacer
-from brokers.engine.node.params import Params, flag, number, optional_text, table, text
+from brokers.engine.node.params import Params, flag, names, number, optional_text, table, text
 from brokers.engine.node.targets import Gather
 
 if TYPE_CHECKING:
@@ -75,6 +75,8 @@ class RedriveOptions:
     """... or the exchange; None: back to the queue in which they died."""
     key: str | None = None
     """The routing key for ``exchange``; None: the one they had."""
+    allowed_origins: frozenset[str] | None = None
+    """The only queues that messages may be returned to, or None for any."""
     unsure: bool = False
     edit: Mapping[str, Any] | None = None
 
@@ -126,11 +128,13 @@ class RedriveApi(Api):
         edit = None if params.get("edit") is None else table(params, "edit")
         if edit is not None and len(params.get("positions") or ()) != 1:
             raise bad_params("only a single message can be edited: name its position")
+        origins = None if params.get("allowed_origins") is None else names(params, "allowed_origins")
         order = RedriveOptions(
             text(params, "run"),
             queue=to,
             exchange=exchange,
             key=optional_text(params, "routing_key"),
+            allowed_origins=None if origins is None else frozenset(origins),
             unsure=flag(params, "unsure", False),
             edit=edit,
         )
@@ -298,6 +302,8 @@ class RedriveApi(Api):
             name = order.queue if order.queue is not None else origin and origin.queue
             if name is None:
                 raise _Kept("without a word of where it came from")
+            if order.allowed_origins is not None and name not in order.allowed_origins:
+                raise _Kept("from a queue that the plan did not include")
             to = vhost.queues.get(name)
             if to is None:
                 gone = f"from queue {name!r}, which is no more"
