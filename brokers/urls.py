@@ -109,6 +109,7 @@ from brokers.views.settings_acts import (
     SetPermissionView,
     SetRetentionView,
     SetTopicPermissionView,
+    SetUserLimitsView,
     SetVHostView,
 )
 from brokers.views.topology import ExchangePage, ExchangesPage, PoliciesPage, RoutePage, TopologyPage
@@ -258,6 +259,7 @@ _cluster_pages = [
     path("settings/users/add/", SetBrokerUserView.as_view(), name="broker-user-add"),
     path(f"{_USER}/", view_of(BrokerUserPage), name="settings-user"),
     path(f"{_USER}/change/", ChangeBrokerUserView.as_view(), name="broker-user-change"),
+    path(f"{_USER}/limits/", SetUserLimitsView.as_view(), name="user-limits-set"),
     path(f"{_USER}/delete/", DeleteBrokerUserView.as_view(), name="broker-user-delete"),
     path(f"{_USER}/permission/", SetPermissionView.as_view(), name="permission-set"),
     path(f"{_USER}/permission/<name:vhost>/take/", ClearPermissionView.as_view(), name="permission-clear"),

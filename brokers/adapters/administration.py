@@ -44,6 +44,10 @@ class Administration(ABC):
         """
 
     @abstractmethod
+    def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
+        """Set a user's ``max-connections`` or ``max-channels``. None removes a limit; omitted ones stay."""
+
+    @abstractmethod
     def clear_password(self, name: str) -> None:
         """Take a user's password away: nobody can sign in as it until it gets another. Its connections are closed.
 

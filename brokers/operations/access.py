@@ -18,6 +18,8 @@ from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, ngettext
 
 LIMITS: Final = ("max-connections", "max-queues")
+USER_LIMITS: Final = ("max-connections", "max-channels")
+MAX_USER_LIMIT: Final = 1_000_000
 
 
 def vhost_of(cluster: Cluster, name: str) -> VHost | None:
@@ -207,6 +209,52 @@ def _warnings(before: User | None, params: Mapping[str, Any]) -> Iterator[str]:
         yield _("As an administrator it may manage all of the broker.")
     if had and ADMINISTRATOR not in params["tags"]:
         yield _("It is no administrator any more.")
+
+
+class SetUserLimits(AccessKind):
+    """Parameters: user, limits (``max-connections`` and ``max-channels``; None removes one, omitted ones stay)."""
+
+    name: ClassVar[str] = "set-user-limits"
+    title = gettext_lazy("Set user limits")
+    said = gettext_noop("The limits of user %(user)s were saved.")
+    parameters = takes(
+        user=TEXT,
+        limits={
+            **OBJECT,
+            "properties": {
+                limit: {"type": ["integer", "null"], "minimum": 0, "maximum": MAX_USER_LIMIT}
+                for limit in USER_LIMITS
+            },
+            "additionalProperties": False,
+        },
+    )
+    done_to = "{user}"
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
+        user = existing(cluster, params["user"])
+        after = {**user.limits, **params["limits"]}
+        labels, unlimited = (_("Max connections"), _("Max channels")), _("no limit")
+        lines = tuple(
+            f"{label}: {unlimited if after.get(limit) is None else format(after[limit], ',')}"
+            for label, limit in zip(labels, USER_LIMITS, strict=True)
+        )
+        warnings = []
+        if 0 in after.values():
+            warnings.append(_("A limit of 0 refuses every new connection or channel of this user."))
+        if after.get("max-connections") is not None and user.connections > after["max-connections"]:
+            warnings.append(_("The user has more connections than the limit allows. They stay open."))
+        return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, dict(params))
+
+    def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
+        name, limits = params["user"], params["limits"]
+        before = existing(cluster, name).limits
+        changes = {limit: value for limit, value in limits.items() if value != before.get(limit)}
+        if changes:
+            cluster.administration().set_user_limits(name, changes)
+        after = existing(cluster, name).limits
+        if any(after.get(limit) != value for limit, value in limits.items()):
+            raise Impossible(_("The broker did not store the limits of user %s. Try again.") % name)
+        return {"user": name, "limits": dict(after)}
 
 
 class DeleteBrokerUser(AccessKind):

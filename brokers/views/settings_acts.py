@@ -14,6 +14,8 @@ from brokers.live.state import State
 from brokers.operations.access import (
     EVERYTHING,
     LIMITS,
+    MAX_USER_LIMIT,
+    USER_LIMITS,
     ClearPermission,
     ClearTopicPermission,
     DeleteBrokerUser,
@@ -21,6 +23,7 @@ from brokers.operations.access import (
     SetBrokerUser,
     SetPermission,
     SetTopicPermission,
+    SetUserLimits,
     SetVHost,
     user_of,
     vhost_of,
@@ -169,6 +172,28 @@ class ChangeBrokerUserView(SetBrokerUserView):
             found = user_of(self.cluster.adapter(), self.names["user"])
             chosen = list(found.tags) if found else []
         return {"tags": TAGS, "chosen_tags": chosen, "is_new": False}
+
+
+class SetUserLimitsView(AccessView):
+    kind = SetUserLimits()
+    confirm = gettext_lazy("Save limits")
+    title = gettext_lazy("Limits of user %s")
+    parent = "settings-user", "user"
+    unseen = True
+    fields = "settings/_user_limit_fields.html"
+    live = True
+
+    def params(self, form: QueryDict) -> dict[str, Any]:
+        if not all(limit in form for limit in USER_LIMITS):
+            raise Unasked
+        limits = {limit: whole(form.get(limit, ""), _("a limit"), MAX_USER_LIMIT) for limit in USER_LIMITS}
+        return {"user": self.names["user"], "limits": limits}
+
+    def more(self, form: QueryDict) -> dict[str, Any]:
+        if all(limit in form for limit in USER_LIMITS):
+            return {"limits": form.dict()}
+        user = user_of(self.cluster.adapter(), self.names["user"])
+        return {"limits": user.limits if user else {}}
 
 
 class DeleteBrokerUserView(AccessView):

@@ -38,6 +38,7 @@ def test_users_come_change_and_go(cluster: Cluster) -> None:
         "tags": ["management"],
         "has_password": True,
         "connections": 0,
+        "limits": {},
     }
     with channel_on(cluster, "node2", LOGIN) as channel:
         channel.queue_declare("anna.q", durable=True)

@@ -72,6 +72,12 @@ class FakeAdministration(Administration):
         )
         return new
 
+    def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
+        self._answer()
+        before = self.all_users[user]
+        merged = {**before.limits, **limits}
+        self.all_users[user] = replace(before, limits={k: v for k, v in merged.items() if v is not None})
+
     def clear_password(self, name: str) -> None:
         self._answer()
         if name not in self.all_users:

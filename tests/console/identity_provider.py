@@ -9,7 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
+
+import requests
+
+from tests.patience import PATIENCE
 
 
 class _Quiet(WSGIRequestHandler):
@@ -81,6 +86,15 @@ class Provider:
             for group in groups:
                 self._backend.save(models.Group(display_name=group, members=[user]))
             self._user = user
+
+    def access_token(self, callback: str) -> str:
+        """Return an access token (a JWT) of the signed-in user, from the authorization code flow."""
+        client = {"client_id": "console", "redirect_uri": callback}
+        query = {**client, "response_type": "code", "scope": "openid profile groups"}
+        redirect = requests.get(f"{self.url}/oauth/authorize", query, allow_redirects=False, timeout=PATIENCE)
+        code = parse_qs(urlsplit(redirect.headers["Location"]).query)["code"][0]
+        form = {**client, "client_secret": self.secret, "grant_type": "authorization_code", "code": code}
+        return str(requests.post(f"{self.url}/oauth/token", form, timeout=PATIENCE).json()["access_token"])
 
 
 @contextmanager

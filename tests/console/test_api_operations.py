@@ -55,6 +55,7 @@ PLANNED: Final[dict[str, dict[str, Any]]] = {
     "set-broker-user": {"user": "new", "tags": [], "new": True, "password": "canary-1"},
     "disable-broker-user": {"user": "guest"},
     "sign-out-broker-user": {"user": "guest"},
+    "set-user-limits": {"user": "guest", "limits": {"max-connections": 5, "max-channels": None}},
     "delete-broker-user": {"user": "guest"},
     "set-permission": {"user": "guest", "vhost": "/", "configure": "", "write": "", "read": ".*"},
     "clear-permission": {"user": "guest", "vhost": "/"},

@@ -119,6 +119,20 @@ def test_a_password_reaches_the_broker_and_nothing_else(admin: Client, fake: Fak
     assert not administration.all_users["shop"].tags
 
 
+def test_user_limits_are_set_shown_and_removed(admin: Client, fake: FakeCluster) -> None:
+    dialog, users = url("user-limits-set", "guest"), fake.administration().all_users
+    assert admin.post(dialog, {"max-connections": "0", "max-channels": "731"}).status_code == 302
+    assert users["guest"].limits == {"max-connections": 0, "max-channels": 731}
+    assert 'name="max-connections" value="0"' in admin.get(dialog).content.decode()
+    for page in (url("settings-users"), url("settings-user", "guest")):
+        assert ">731<" in admin.get(page).content.decode()
+    assert (
+        "whole number" in admin.post(dialog, {"max-connections": "-1", "max-channels": ""}).content.decode()
+    )
+    assert admin.post(dialog, {"max-connections": "", "max-channels": "731"}).status_code == 302
+    assert users["guest"].limits == {"max-channels": 731}
+
+
 def test_a_password_that_the_question_left_out_is_asked_for_again(admin: Client, fake: FakeCluster) -> None:
     session = admin.session
     session[KEY] = 0

@@ -23,6 +23,8 @@ def test_there_and_back(rabbit: RabbitCluster, cluster: RabbitMQCluster, nodes: 
     call("set_vhost", {"name": "moved"})
     call("set_vhost_limits", {"vhost": "moved", "limits": {"max-queues": 50}})
     call("set_user", {"name": "ann", "password": "the password of ann", "tags": ["monitoring"]})
+    nodes.wait_for(lambda: "the cluster uses it" in nodes.log_tails(10_000), "the cluster's format")
+    call("set_user_limits", {"user": "ann", "limits": {"max-channels": 20}})
     call("set_permissions", {"user": "ann", "vhost": "moved", "configure": ".*", "write": ".*", "read": ".*"})
     policy: dict[str, Any] = {"vhost": "moved", "pattern": "^o", "definition": {"max-length": 9}}
     call("set_policy", {**policy, "name": "short", "apply_to": "queues"})
@@ -55,5 +57,8 @@ def test_there_and_back(rabbit: RabbitCluster, cluster: RabbitMQCluster, nodes: 
     assert sorted(row["component"] for row in of_moved["parameters"]) == ["operator_policy", "vhost-limits"]
     assert [(row["source"], row["destination"]) for row in of_moved["bindings"]] == [("news", "orders")]
     for administration in (cluster.administration(), EmbeddedCluster(nodes.config.home).administration()):
+        assert [user.limits for user in administration.users() if user.name == "ann"] == [
+            {"max-channels": 20}
+        ]
         administration.delete_vhost("moved")
         administration.delete_user("ann")

@@ -14,7 +14,12 @@ from typing import Any, Final
 
 import pytest
 from django.test import override_settings
-from pika.exceptions import ConnectionClosedByBroker, ProbableAuthenticationError, UnroutableError
+from pika.exceptions import (
+    AMQPConnectionError,
+    ConnectionClosedByBroker,
+    ProbableAuthenticationError,
+    UnroutableError,
+)
 
 from brokers import adapters
 from brokers.adapters.administration import Permission, TopicPermission
@@ -389,6 +394,20 @@ def _(on: Trial) -> None:
     on.do(user=on.kind, tags=[], new=True, password=PASSWORD)
     on.adapter.administration().set_permission(Permission(on.kind, VHOST, "", "", ""))
     with on.channel(on.kind, PASSWORD) as channel:
+        assert channel.is_open
+
+
+@example("set-user-limits")
+def _(on: Trial) -> None:
+    user, administration = _user(on), on.adapter.administration()
+    on.do(user=user, limits={"max-connections": 0, "max-channels": 7})
+    administration.set_user(user, tags=("monitoring",))
+    refusal = rf"connection refused for user '{user}': user connection limit \(0\) is reached"
+    with pytest.raises(AMQPConnectionError, match=refusal.replace("'", ".+")), on.channel(user, PASSWORD):
+        pass
+    on.do(user=user, limits={"max-connections": None})
+    assert [row.limits for row in administration.users() if row.name == user] == [{"max-channels": 7}]
+    with on.channel(user, PASSWORD) as channel:
         assert channel.is_open
 
 

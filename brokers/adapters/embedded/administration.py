@@ -59,6 +59,10 @@ class EmbeddedAdministration(ControlCalls, Administration):
             params["tags"] = list(tags)
         return bool(self._set("set_user", params).get("created"))
 
+    def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
+        given = {name: -1 if limit is None else limit for name, limit in limits.items()}
+        self._set("set_user_limits", {"user": user, "limits": given})
+
     def clear_password(self, name: str) -> None:
         # The nodes would make a user that is not there.
         if all(user.name != name for user in self.users()):

@@ -35,8 +35,7 @@ class RabbitMQAdministration(Administration):
                 row["name"],
                 row.get("description") or "",
                 _tags(row.get("tags")),
-                # A negative one is none, and an empty table of them may come as a list.
-                {name: most for name, most in dict(limits.get(row["name"]) or {}).items() if most >= 0},
+                _limits(limits.get(row["name"])),
                 queues[row["name"]],
                 connections[row["name"]],
                 bool(row.get("tracing")),
@@ -57,11 +56,14 @@ class RabbitMQAdministration(Administration):
         self._api.delete("vhosts", name)
 
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
-        for name, most in limits.items():
-            if most is None:
-                self._api.delete("vhost-limits", vhost, name)
+        self._put_limits("vhost-limits", vhost, limits)
+
+    def _put_limits(self, resource: str, owner: str, limits: Mapping[str, int | None]) -> None:
+        for name, limit in limits.items():
+            if limit is None:
+                self._api.delete(resource, owner, name)
             else:
-                self._api.put("vhost-limits", vhost, name, body={"value": most})
+                self._api.put(resource, owner, name, body={"value": limit})
 
     # -- users ----------------------------------------------------------------------------------------
 
@@ -69,7 +71,13 @@ class RabbitMQAdministration(Administration):
     def users(self) -> tuple[User, ...]:
         connections = Counter(row.get("user") for row in self._connections())
         return tuple(
-            User(row["name"], _tags(row["tags"]), bool(row["password_hash"]), connections[row["name"]])
+            User(
+                row["name"],
+                _tags(row["tags"]),
+                bool(row["password_hash"]),
+                connections[row["name"]],
+                _limits(row.get("limits")),
+            )
             for row in sorted(self._api.get("users"), key=_name)
         )
 
@@ -88,6 +96,9 @@ class RabbitMQAdministration(Administration):
             if "hashing_algorithm" in before:
                 body["hashing_algorithm"] = before["hashing_algorithm"]
         return self._api.put("users", name, body=body)
+
+    def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
+        self._put_limits("user-limits", user, limits)
 
     @understood()
     def clear_password(self, name: str) -> None:
@@ -162,6 +173,11 @@ def _policies(operator: bool) -> str:
 
 def _of(rows: Sequence[Row], user: str, vhost: str) -> list[Row]:
     return [row for row in rows if user in ("", row["user"]) and vhost in ("", row["vhost"])]
+
+
+def _limits(value: Any) -> dict[str, int]:
+    # A negative value means no limit, and an empty table may come as a list.
+    return {name: limit for name, limit in dict(value or {}).items() if limit >= 0}
 
 
 def _tags(value: object) -> tuple[str, ...]:

@@ -30,7 +30,9 @@ method                    params                                   result
 ========================= ======================================== =======================================
 list_users                {}                                       [User]
 set_user                  {"name", "password"?, "password_hash"?,  {"created"}; what is left out stays; open
-                          "tags"?}                                 connections end with the old password
+                          "tags"?, "limits"?}                      connections end with the old password
+set_user_limits           {"user", "limits"}                       limits: max-connections, max-channels; below
+                                                                   0 is none; others stay
 delete_user               {"name"}                                 its connections are closed
 list_permissions          {"user"?, "vhost"?}                      [Permission]
 set_permissions           a row of these

@@ -51,12 +51,16 @@ class VHost:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user of the broker; nobody can read its password, or what is kept of it."""
+    """A user of the broker; nobody can read its password, or what is kept of it.
+
+    ``limits``: ``max-connections`` and ``max-channels`` where there are any.
+    """
 
     name: str
     tags: tuple[str, ...] = ()
     has_password: bool = True
     connections: int = 0
+    limits: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,13 +12,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from brokers.engine.control import definition_rows as rows
-from brokers.engine.control.protocol import bad_params
+from brokers.engine.control.protocol import CONFLICT, ControlError, bad_params
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.model import commands
 from brokers.engine.core.model.authorize import CONSOLE
 from brokers.engine.core.model.passwords import SALT_BYTES, hash_password
 from brokers.engine.core.model.policies import Policy
+from brokers.engine.core.model.state import USER_LIMITS_FORMAT
 from brokers.engine.node.calls import Api, check_there
 from brokers.engine.node.definitions import permission_rows, topic_permission_rows
 from brokers.engine.node.params import (
@@ -55,6 +56,7 @@ class AdminApi(Api):
                 tags=user.tags,
                 has_password=bool(user.password_hash),
                 connections=connections[user.name],
+                limits=self._state.user_limits.get(user.name, {}),
             )
             for user in self._state.users.values()
         ]
@@ -70,9 +72,22 @@ class AdminApi(Api):
                 raise bad_params("a password must not be empty; leave it out for none")
             stored = hash_password(password, secrets.token_bytes(SALT_BYTES))
         tags = names(params, "tags") if params.get("tags") is not None else None
+        limits = self._user_limits(params) if params.get("limits") else None
         with caller_errors():
-            command = commands.set_user(name, stored, tags)
+            command = commands.set_user(name, stored, tags, limits)
         return await self._commit(command)
+
+    async def do_set_user_limits(self, params: Params) -> object:
+        return await self._commit(commands.set_user_limits(text(params, "user"), self._user_limits(params)))
+
+    def _user_limits(self, params: Params) -> dict[str, object]:
+        if self._state.format < USER_LIMITS_FORMAT:
+            raise ControlError(
+                CONFLICT,
+                f"user limits need cluster format {USER_LIMITS_FORMAT}, and the cluster has {self._state.format}; "
+                "upgrade and start all nodes, then try again",
+            )
+        return table(params, "limits")
 
     async def do_delete_user(self, params: Params) -> object:
         return await self._commit(commands.delete_user(text(params, "name")))

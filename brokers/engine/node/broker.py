@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from time import monotonic
@@ -26,13 +25,20 @@ from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.death import DEATHS, annotate, published_again
 from brokers.engine.core.model.delayed import delay_of
 from brokers.engine.core.model.equivalence import check_consumer
-from brokers.engine.core.model.events import Event, Reason, TracingChanged
+from brokers.engine.core.model.events import (
+    Event,
+    Reason,
+    TracingChanged,
+    UserChanged,
+    UserDeleted,
+    VHostDeleted,
+)
 from brokers.engine.core.model.handlers import decide
 from brokers.engine.core.model.handlers.decision import AskQueue, Commit, Context, Decision
 from brokers.engine.core.model.handlers.names import check_takes, publishable, queue_name, usable_queue
 from brokers.engine.core.model.hashing import headers_of
 from brokers.engine.core.model.metadata import Result
-from brokers.engine.core.model.policies import MAX_CONNECTIONS
+from brokers.engine.core.model.policies import MAX_CHANNELS, MAX_CONNECTIONS
 from brokers.engine.core.model.routing import BCC, check_sender_routes, sender_routes, static_route
 from brokers.engine.core.model.routing import route as find_queues
 from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, QueueInfo
@@ -45,8 +51,9 @@ from brokers.engine.node.firehose import Firehose
 from brokers.engine.node.logins import Logins
 from brokers.engine.node.lost_nodes import depends_on_absent_node
 from brokers.engine.node.metadata_service import METADATA_GROUP
-from brokers.engine.node.replies import ADDRESS_PREFIX, ReplyTarget
+from brokers.engine.node.replies import ADDRESS_PREFIX, ReplyTarget, is_reachable_from
 from brokers.engine.node.requests import Dependency, Request, Requests
+from brokers.engine.node.revocation import Revocation
 from brokers.engine.node.targets import (
     ComputedTarget,
     FanoutTarget,
@@ -58,6 +65,7 @@ from brokers.engine.node.targets import (
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
+    from brokers.engine.node.token_logins import TokenLogins
 
 
 class Departures:
@@ -135,6 +143,8 @@ class NodeBroker:
         self.connections: dict[Connection, str] = {}
         """Open connections and their ids."""
         self._by_vhost: dict[str, set[Connection]] = {}
+        self._by_user: dict[str, set[Connection]] = {}
+        """Connections that have logged in, by user name."""
         self._caching: set[Connection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
         self.flow = Flow(node.lease.is_valid)
@@ -150,8 +160,15 @@ class NodeBroker:
         self._departures = Departures()
         self._gathers: WeakKeyDictionary[Channel, Gather] = WeakKeyDictionary()
         self.logins = Logins(self._metadata, console, node.loop)
-        self.elsewhere: dict[int, Counter[str]] = {}
-        """Connections per vhost on other nodes, as these last told."""
+        self.token_logins: TokenLogins | None = None
+        if node.oauth is not None:
+            # Imported on demand: the cryptography library adds to every node's start time and memory.
+            from brokers.engine.node import token_logins
+
+            self.token_logins = token_logins.TokenLogins(node.oauth, self._metadata, self.slice, node.loop)
+        self._revocation = Revocation(self._metadata, self.slice, lambda c: self.connections.get(c, ""))
+        self.elsewhere: dict[int, Mapping[str, Mapping[str, int]]] = {}
+        """The client counts that other nodes last reported, see ``Statistics.clients``."""
         self._nowhere = NoTarget()
         self.firehose = Firehose(node.me.name, self._metadata, node.queues.link)
         self._properties: dict[str, object] = {
@@ -181,18 +198,49 @@ class NodeBroker:
     def authenticate(
         self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
     ) -> None:
-        self.logins.check(connection, user, password, done)
+        known = self._metadata.state.users.get(user)
+        connection.password_hash = "" if known is None else known.password_hash
+
+        def checked(error: AmqpError | None) -> None:
+            if error is None and not connection.is_released:
+                connection.user = user if connection.token is None else connection.token.user
+                # Checking a password takes time, and a change of the user in that time has missed this connection.
+                if self._revocation.reason_to_close(connection):
+                    error = errors.login_refused(connection.mechanism)
+                else:
+                    self._by_user.setdefault(connection.user, set()).add(connection)
+            done(error)
+
+        if self.token_logins is not None and self.token_logins.is_token(password):
+            self.token_logins.log_in(connection, password, checked)
+        else:
+            self.logins.check(connection, user, password, checked)
+
+    def update_secret(
+        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        if connection.token is None or self.token_logins is None:
+            done(None)  # A password does not expire, and the connection keeps its user.
+            return
+
+        def checked(error: AmqpError | None) -> None:
+            if error is None:
+                self._revocation.review(connection)
+            done(error)
+
+        self.token_logins.update(connection, secret, checked)
 
     def may_impersonate(self, connection: Connection) -> bool:
         self._caching.add(connection)
-        known = self._metadata.state.users.get(connection.user)
+        known = connection.token or self._metadata.state.users.get(connection.user)
         return known is not None and IMPERSONATOR in known.tags
 
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
         try:
             self._check_available()
-            self._metadata.check_open(connection.user, vhost)
+            self._metadata.check_open(connection.principal, vhost)
             self._check_connections(connection, vhost)
+            self._check_user_connections(connection.user)
         except AmqpError as error:
             done(error)
         else:
@@ -217,13 +265,39 @@ class NodeBroker:
         if limit < 0:
             return
         mine = len(self._by_vhost.get(vhost, ()))
-        live = self._live_nodes()
-        others = sum(counts[vhost] for node, counts in self.elsewhere.items() if node in live)
-        if mine + others >= limit:
+        if mine + self._count_elsewhere("vhosts", vhost) >= limit:
             raise errors.not_allowed(
                 f"access to vhost '{vhost}' refused for user '{connection.user}': "
                 f"connection limit ({limit}) is reached"
             )
+
+    def _check_user_connections(self, user: str) -> None:
+        limit = self._metadata.state.user_limits.get(user, {}).get(MAX_CONNECTIONS)
+        if limit is None:
+            return
+        local = sum(1 for connection in self._by_user.get(user, ()) if connection.vhost)
+        if local + self._count_elsewhere("users", user) >= limit:
+            raise errors.not_allowed(
+                f"connection refused for user '{user}': user connection limit ({limit}) is reached"
+            )
+
+    def admit_channel(self, connection: Connection) -> AmqpError | None:
+        user = connection.user
+        limit = self._metadata.state.user_limits.get(user, {}).get(MAX_CHANNELS)
+        if limit is None:
+            return None
+        local = sum(len(other.channels) for other in self._by_user.get(user, ()))
+        if local + self._count_elsewhere("user_channels", user) < limit:
+            return None
+        return errors.not_allowed(
+            f"number of channels opened for user '{user}' has reached the maximum allowed user limit of ({limit})"
+        )
+
+    def _count_elsewhere(self, kind: str, name: str) -> int:
+        live = self._live_nodes()
+        return sum(
+            counts.get(kind, {}).get(name, 0) for node, counts in self.elsewhere.items() if node in live
+        )
 
     def disconnect(self, meant: Callable[[Connection], bool], why: str) -> int:
         """Close the connections that are ``meant``, telling them ``why``; how many that were."""
@@ -263,10 +337,14 @@ class NodeBroker:
         if identity is not None:
             self.counters.left(connection)
         self._caching.discard(connection)
-        if (in_vhost := self._by_vhost.get(connection.vhost)) is not None:
-            in_vhost.discard(connection)
-            if not in_vhost:
-                del self._by_vhost[connection.vhost]
+        self._revocation.forget(connection)
+        if self.token_logins is not None:
+            self.token_logins.forget(connection)
+        for index, name in ((self._by_vhost, connection.vhost), (self._by_user, connection.user)):
+            if (connections := index.get(name)) is not None:
+                connections.discard(connection)
+                if not connections:
+                    del index[name]
         if identity is not None and self._owners.pop(identity, None) is not None:
             request = self._depart(connection)
             # Not withdrawn on a timeout: the queues must be deleted whenever that becomes possible.
@@ -304,7 +382,7 @@ class NodeBroker:
         link.ask(False, answered)
 
     def topology_changed(self, event: Event) -> None:
-        """Invalidate cached routes and checked headers.
+        """Invalidate cached routes and checked headers, and review the connections whose access has changed.
 
         Only connections that have filled a cache since the previous change are visited, so the cost does not
         depend on the number of connections. Caches are cleared in place: a read may be partly processed.
@@ -312,6 +390,10 @@ class NodeBroker:
         if isinstance(event, TracingChanged):
             for connection in self._by_vhost.get(event.vhost, ()):
                 self._tap(connection, event.vhost)
+        elif isinstance(event, UserChanged | UserDeleted | VHostDeleted):
+            index = self._by_vhost if isinstance(event, VHostDeleted) else self._by_user
+            for connection in tuple(index.get(event.name, ())):
+                self._revocation.review(connection)
         if self._generation == self._metadata.generation:
             return
         self._generation = self._metadata.generation
@@ -327,7 +409,7 @@ class NodeBroker:
         connection = channel.connection
         return Context(
             connection.vhost,
-            connection.user,
+            connection.principal,
             self.connections.get(connection, ""),
             self._me,
             _new_name,
@@ -341,9 +423,9 @@ class NodeBroker:
         exchange, key = split_route(route)
         connection = channel.connection
         budget = WorkBudget()
-        vhost = publishable(self._metadata, connection.vhost, connection.user, exchange, (key,), budget)
+        vhost = publishable(self._metadata, connection.vhost, connection.principal, exchange, (key,), budget)
         if key.startswith(ADDRESS_PREFIX) and exchange == DEFAULT_EXCHANGE:
-            reply = ReplyTarget(self._replies, key)
+            reply = ReplyTarget(self._replies, key) if is_reachable_from(key, vhost.name) else self._nowhere
             return self.firehose.target(reply, ()) if vhost.tracing else reply
         queues = static_route(vhost, exchange, key, budget)
         target: Target
@@ -364,7 +446,9 @@ class NodeBroker:
         if keys:
             exchange, key = split_route(route)
             budget = WorkBudget()
-            publishable(self._metadata, connection.vhost, connection.user, exchange, (key, *keys), budget)
+            publishable(
+                self._metadata, connection.vhost, connection.principal, exchange, (key, *keys), budget
+            )
             target: Target = self._target(connection.vhost, exchange, key, header, keys, budget)
         else:
             target = connection.routes.get(route) or channel.resolve(route)

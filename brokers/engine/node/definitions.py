@@ -45,7 +45,7 @@ def export(state: MetadataState) -> dict[str, list[Row]]:
         sections["exchanges"] += _exchanges(vhost)
         sections["queues"] += _queues(vhost)
         sections["bindings"] += [_binding(b) for b in vhost.bindings if _lasts(vhost, b)]
-    sections["users"] = [_user(user) for user in state.users.values()]
+    sections["users"] = [_user(user, state.user_limits.get(user.name, {})) for user in state.users.values()]
     sections["permissions"] = permission_rows(state)
     sections["topic_permissions"] = topic_permission_rows(state)
     return sections
@@ -124,13 +124,14 @@ def _hashed(row: Row) -> Row:
     }
 
 
-def _user(user: User) -> Row:
+def _user(user: User, limits: Mapping[str, int]) -> Row:
     algorithm, _, rest = user.password_hash.partition("$")
     return {
         "name": user.name,
         "password_hash": rest,
         "hashing_algorithm": algorithm or "rabbit_password_hashing_sha512",
         "tags": list(user.tags),
+        "limits": dict(limits),
     }
 
 

@@ -12,6 +12,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 
 from brokers.engine.config import ClusterConfig, NodeConfig, named_zone
@@ -29,7 +30,7 @@ from brokers.engine.core.model.topology import DELAY_QUEUE, NodeInfo, QueueInfo
 from brokers.engine.core.raft.multi import empty_image
 from brokers.engine.core.raft.records import KIND_DATA, Entry, GroupImage, Snapshot
 from brokers.engine.core.raft.types import Membership, Role, RoleChange
-from brokers.engine.node import listening
+from brokers.engine.node import listening, oauth_settings
 from brokers.engine.node.ack_timeouts import AckTimeouts
 from brokers.engine.node.alarms import DISK, Alarms
 from brokers.engine.node.backpressure import QueueBackpressure
@@ -90,7 +91,11 @@ class Node:
         self.ready = asyncio.Event()
         """Set when clients are served."""
         self.sockets: dict[Connection, AmqpSocket] = {}
+        self.oauth = oauth_settings.from_environment()
         self.connection_settings = connection_settings()
+        if self.oauth is not None:
+            frame_max = self.connection_settings.handshake_frame_max + oauth_settings.MAX_TOKEN_BYTES
+            self.connection_settings = replace(self.connection_settings, handshake_frame_max=frame_max)
         self.max_connections = max_connections()
         self.tls = from_environment(config, me)
         self.listening = listening.from_environment(config.host)
@@ -273,6 +278,8 @@ class Node:
                 break
             await asyncio.sleep(TICK)
         self.lease.release()
+        if self.broker.token_logins is not None:
+            self.broker.token_logins.keys.close()
         await self.peers.close()
         # The loop goes on while the log closes: nothing may be appended from here on.
         self._closing = True
@@ -491,15 +498,8 @@ class Node:
             vhost = self.service.metadata.state.vhosts.get(event.vhost)
             for info in vhost.queues.values() if vhost is not None else ():
                 self.broker.slice.run(partial(self._reconfigure, info.group))
-        elif isinstance(event, events.UserDeleted):
-            self.broker.disconnect(lambda c: c.user == event.name, f"user '{event.name}' was deleted")
-        elif isinstance(event, events.UserChanged) and event.password:
-            why = f"password of user '{event.name}' was changed"
-            self.broker.disconnect(lambda c: c.user == event.name, why)
         elif isinstance(event, events.VHostCreated):
             self._complete(event.name)
-        elif isinstance(event, events.VHostDeleted):
-            self.broker.disconnect(lambda c: c.vhost == event.name, f"vhost '{event.name}' is deleted")
 
     def _complete(self, vhost: str) -> None:
         """See to it that a vhost has the firehose's exchange, which versions before it did not make.

@@ -34,7 +34,7 @@ direct replies, topology leases and fences, what queues' leaders say; that the s
 on disk; how much of the stream it has taken; metadata commands that echo the leader's clock;
 tunnels (``relay``)."""
 
-FORMAT: Final = 7
+FORMAT: Final = 8
 """The newest that this program knows of what nodes say to each other, and write for each other. They use that of
 the cluster (``State.format``), which rises once all know a newer one. Until then each may go back to the version
 before."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Sequence
+from hashlib import sha256
 from struct import Struct
 from weakref import WeakKeyDictionary
 
@@ -69,7 +70,9 @@ class Replies:
             raise errors.precondition_failed("reply consumer cannot acknowledge")
         if channel in self._addresses:
             raise errors.precondition_failed("reply consumer already set")
-        address = f"{ADDRESS_PREFIX}{self._me}.{secrets.token_urlsafe(18)}"
+        address = (
+            f"{ADDRESS_PREFIX}{self._me}.{secrets.token_urlsafe(18)}.{_vhost_tag(channel.connection.vhost)}"
+        )
         consumer.queue = self._queue
         self._addresses[channel] = address
         self._consumers[address] = consumer
@@ -162,6 +165,16 @@ class ReplyTarget:
             channel.returned(route, header, body)
         if tag:
             channel.confirmed(tag, tag)
+
+
+def is_reachable_from(address: str, vhost: str) -> bool:
+    """Return whether publishers in ``vhost`` may use ``address``. Addresses of older nodes name no vhost."""
+    tags = address.removeprefix(ADDRESS_PREFIX).split(".")[2:]
+    return not tags or tags == [_vhost_tag(vhost)]
+
+
+def _vhost_tag(vhost: str) -> str:
+    return sha256(vhost.encode("utf-8", "surrogateescape")).hexdigest()[:12]
 
 
 def _node_of(address: str) -> int | None:

@@ -168,8 +168,9 @@ class Statistics:
         broker = self._node.broker
         return {
             **broker.counters.clients(broker.connections),
-            "logins": broker.logins.succeeded,
-            "logins_failed": broker.logins.failed,
+            "logins": broker.logins.succeeded + (broker.token_logins.succeeded if broker.token_logins else 0),
+            "logins_failed": broker.logins.failed
+            + (broker.token_logins.failed if broker.token_logins else 0),
             "syncs": syncs,
         }
 
@@ -187,11 +188,13 @@ class Statistics:
         return "running" if node.ready.is_set() else "starting"
 
     def clients(self) -> dict[str, dict[str, int]]:
-        """How many connections each vhost and each user has on this node."""
+        """Count this node's connections by vhost and by user, and its channels by user."""
         vhosts: Counter[str] = Counter()
         users: Counter[str] = Counter()
+        channels: Counter[str] = Counter()
         for connection in self._node.broker.connections:
             if connection.vhost:
                 vhosts[connection.vhost] += 1
                 users[connection.user] += 1
-        return {"vhosts": vhosts, "users": users}
+                channels[connection.user] += len(connection.channels)
+        return {"vhosts": vhosts, "users": users, "user_channels": channels}

@@ -176,7 +176,7 @@ class ClusterRows:
         self._node.queues.fences.heard(node, report["node"].get("fenced", {}))
         self._clients[node] = report["clients"]
         self._watched[node] = report.get("watched", False)
-        self._node.broker.elsewhere[node] = Counter(report["clients"]["vhosts"])
+        self._node.broker.elsewhere[node] = report["clients"]
         reported = self._reported
         self._note(
             row

@@ -91,6 +91,14 @@ class RecordingBroker:
         refused = None if (user, password) == ("guest", "guest") else login_refused(connection.mechanism)
         self._later(lambda: done(refused))
 
+    def update_secret(
+        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        self._later(lambda: done(None))
+
+    def admit_channel(self, connection: Connection) -> AmqpError | None:
+        return None
+
     def may_impersonate(self, connection: Connection) -> bool:
         return connection.user in self.impersonators
 

@@ -16,7 +16,7 @@ from brokers.engine.core.session import codec as session
 from brokers.engine.core.session import messages as m
 from brokers.engine.node import peers
 
-SPOKEN = (7, "b539e3f55efe4fea")
+SPOKEN = (8, "b539e3f55efe4fea")
 """``peers.FORMAT``, and what ``said`` comes to with it."""
 
 SAMPLES: dict[object, object] = {

@@ -7,15 +7,16 @@ waits until the answer came, while other channels go on. What the methods do is 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Concatenate, ParamSpec
 
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.assembly import PUBLISH, Assembly
 from brokers.engine.core.amqp.confirms import Confirms
-from brokers.engine.core.amqp.constants import FRAME_METHOD
+from brokers.engine.core.amqp.constants import FRAME_METHOD, Reply
 from brokers.engine.core.amqp.errors import AmqpError, WorkLimitExceeded, exclusive_use, unexpected_frame
 from brokers.engine.core.amqp.frames import content_frames, method_frame
 from brokers.engine.core.amqp.handlers import handle
@@ -83,6 +84,8 @@ class Channel:
         self.shared = SharedPrefetch()
         self.last_queue = ""
         """The queue declared last: what an empty queue name means."""
+        self.fetching_from: str | None = None
+        """The queue of a ``basic.get`` that has not been answered yet."""
         self._assembly: Assembly | None = None
         self._busy: object | None = None
         self._notices: list[m.BasicCancel] = []
@@ -103,6 +106,22 @@ class Channel:
     def sequenced(self) -> int:
         """How many of them came in confirm mode."""
         return self.confirms.published if self.confirms is not None else 0
+
+    def queues_in_use(self) -> Iterator[str]:
+        """Return the queues that the channel consumes from or holds messages of now, with repetitions."""
+        consumers = chain(tuple(self.consumers.values()), (held[0] for held in tuple(self.unacked.values())))
+        # A consumer has no queue until its permission has been checked.
+        names = (consumer.queue.name for consumer in consumers if hasattr(consumer, "queue"))
+        return chain(() if self.fetching_from is None else (self.fetching_from,), names)
+
+    def pending_publishes(self) -> Iterator[tuple[bytes, bytes]]:
+        """Return the route and header of each message that is partly received or held by a transaction now."""
+        partly_received = (self._assembly,) if self._assembly is not None and self._assembly.header else ()
+        messages: tuple[Assembly | HeldPublish, ...] = (
+            *partly_received,
+            *(self.tx.publishes if self.tx else ()),
+        )
+        return ((message.route, message.header) for message in messages)
 
     # Frames in.
 
@@ -346,11 +365,11 @@ class Channel:
         try:
             target = self._target(publish.route, publish.header, publish.special)
             target.publish(self, tx.published, publish.route, publish.header, publish.body, publish.mandatory)
-        except WorkLimitExceeded as exc:
-            self.fail(
-                exc.during(*PUBLISH_IDS)
-            )  # the message has destinations, so the commit must not succeed
-        except AmqpError:
+        except AmqpError as exc:
+            if isinstance(exc, WorkLimitExceeded) or exc.code == Reply.ACCESS_REFUSED:
+                # The message has destinations, so the commit must not succeed.
+                self.fail(exc.during(*PUBLISH_IDS))
+                return
             # The exchange was there when this was published and is gone: the message has no way to go.
             if publish.mandatory:
                 self.returned(publish.route, publish.header, publish.body)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from brokers.engine.core.amqp.consumer import Consumer
     from brokers.engine.core.amqp.port import Broker, Delivery
     from brokers.engine.core.amqp.table import Table
+    from brokers.engine.core.model.scopes import Token
 
 _MAX_PIECES = 64
 """Joined before there are more: small pieces cost more than what is in them."""
@@ -129,6 +130,10 @@ class Connection:
         self.reason = ""
         """Why the connection ended, for the log."""
         self.user = ""
+        self.token: Token | None = None
+        """Set by the broker for an OAuth 2 login. ``user`` is then only a name, and grants nothing."""
+        self.password_hash = ""
+        """The hash that the internal user had at the login; set by the broker."""
         self.vhost = ""
         self.mechanism = ""
         self.certified = ""
@@ -137,7 +142,7 @@ class Connection:
         self.channels: dict[int, Channel] = {}
         self.routes = Routes()
         self.counts = Counts()
-        self.tune(settings.channel_max, c.FRAME_MIN_SIZE, 0)
+        self.tune(settings.channel_max, settings.handshake_frame_max, 0)
         self.on_sent: Callable[[Consumer, Sequence[Delivery]], None] | None = None
         """Told of all messages that are sent to the client, if somebody wants to know."""
         self.checked_header = b""
@@ -172,6 +177,16 @@ class Connection:
 
     def __repr__(self) -> str:
         return f"Connection({self.peer!r}, user={self.user!r}, {self.state.value})"
+
+    @property
+    def principal(self) -> Token | str:
+        """The identity whose permissions apply."""
+        return self.token or self.user
+
+    @property
+    def is_released(self) -> bool:
+        """True once the broker has been told that the connection is over."""
+        return self._released
 
     def tune(self, channel_max: int, frame_max: int, heartbeat: int) -> None:
         """Set the limits in force; 0 is no limit, or no heartbeat."""
@@ -414,6 +429,8 @@ class Connection:
                 f"number of channels opened ({len(self.channels)}) has reached the negotiated "
                 f"channel_max ({self.channel_max})"
             ).during(m.ChannelOpen.class_id, m.ChannelOpen.method_id)
+        if (refusal := self.broker.admit_channel(self)) is not None:
+            raise refusal.during(m.ChannelOpen.class_id, m.ChannelOpen.method_id)
         self.channels[number] = Channel(self, number)
         self.counts.channels += 1
         self.write(method_frame(number, m.ChannelOpenOk()))

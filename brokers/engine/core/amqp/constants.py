@@ -78,6 +78,8 @@ class ConnectionSettings:
     """How many channels a client may have open at once, 0 for no limit."""
     heartbeat: int = 60
     """The interval suggested to clients, which have the last word; 0 suggests none."""
+    handshake_frame_max: int = FRAME_MIN_SIZE
+    """The largest frame accepted before ``connection.tune-ok``. It has to hold the password or token."""
     handshake_timeout: float = 10.0
     close_timeout: float = 10.0
     """How long the client's ``close-ok`` is waited for."""

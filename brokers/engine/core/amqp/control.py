@@ -49,7 +49,7 @@ def _control_method(connection: Connection, method: m.Method) -> None:
     elif isinstance(method, m.ConnectionOpen) and state is ConnectionState.OPENING:
         _open(connection, method)
     elif isinstance(method, m.ConnectionUpdateSecret) and state is ConnectionState.RUNNING:
-        connection.send(m.ConnectionUpdateSecretOk())  # passwords do not expire: nothing to renew
+        _update_secret(connection, method)
     else:
         raise channel_error(f"unexpected method in connection state {state.value}").during(
             method.class_id, method.method_id
@@ -71,7 +71,7 @@ def _start_ok(connection: Connection, method: m.ConnectionStartOk) -> None:
             return
         if refusal is None:
             settings = connection.settings
-            connection.user = user
+            connection.user = connection.user or user  # The broker has set it if a token names the user.
             connection.state = ConnectionState.TUNING
             connection.send(m.ConnectionTune(settings.channel_max, settings.frame_max, settings.heartbeat))
         else:
@@ -118,6 +118,22 @@ def _open(connection: Connection, method: m.ConnectionOpen) -> None:
         connection.proceed()
 
     connection.broker.open(connection, method.virtual_host, done)
+
+
+def _update_secret(connection: Connection, method: m.ConnectionUpdateSecret) -> None:
+    """Replace the token. Input waits, so that whatever follows is checked against the new one."""
+    resume = connection.stall()
+
+    def done(refusal: AmqpError | None) -> None:
+        if not resume():
+            return
+        if refusal is None:
+            connection.send(m.ConnectionUpdateSecretOk())
+        else:
+            connection.fail(refusal.during(method.class_id, method.method_id))
+        connection.proceed()
+
+    connection.broker.update_secret(connection, method.new_secret.decode("utf-8", "replace"), done)
 
 
 MECHANISMS = ("PLAIN", "AMQPLAIN")

@@ -242,8 +242,10 @@ def _cancelled(channel: Channel, method: m.BasicCancelOk) -> None:
 def _get(channel: Channel, method: m.BasicGet) -> None:
     queue = _previous(channel, method.queue)
     finish = channel.wait()
+    channel.fetching_from = queue
 
     def done(result: Delivery | AmqpError | None, ready: int = 0, holder: Consumer | None = None) -> None:
+        channel.fetching_from = None
         if not finish():
             if isinstance(result, tuple) and holder is not None:
                 holder.give_back((result[0],))

@@ -93,7 +93,18 @@ class Broker(Protocol):
     def authenticate(
         self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
     ) -> None:
-        """Check a password; the error (403 ACCESS_REFUSED, RabbitMQ's text) or None."""
+        """Check a password; the error (403 ACCESS_REFUSED, RabbitMQ's text) or None.
+
+        If the password is an access token, the broker sets ``connection.token`` and ``connection.user`` from it.
+        """
+
+    def update_secret(
+        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        """Replace the connection's access token. Calls ``done`` with error 530 if the new one is refused."""
+
+    def admit_channel(self, connection: Connection) -> AmqpError | None:
+        """Return error 530 if the connection's user may not open another channel."""
 
     def may_impersonate(self, connection: Connection) -> bool:
         """Return whether the connection's user may name another user as the sender of a message.

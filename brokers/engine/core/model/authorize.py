@@ -2,17 +2,20 @@
 
 A user has, for a vhost, three regular expressions: *configure* (declare, delete), *write* (publish, be
 bound to) and *read* (consume, get, purge, be bound from). The table of
-https://www.rabbitmq.com/docs/access-control#authorisation is what these functions follow.
+https://www.rabbitmq.com/docs/access-control#authorisation is what these functions follow. A client that has logged
+in with an OAuth 2 token has the token's scopes instead (``scopes.py``).
 """
 
 from __future__ import annotations
 
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.patterns import matches
+from brokers.engine.core.model.scopes import Access, Token
 from brokers.engine.core.model.topology import (
     DEFAULT_EXCHANGE,
     RESERVED_PREFIX,
@@ -28,64 +31,102 @@ DEFAULT_EXCHANGE_NAME = "amq.default"
 
 Permissions = Mapping[str, Mapping[str, Permission]]
 """Permissions by user and vhost."""
-TopicPermissions = Mapping[str, Mapping[str, Mapping[str, TopicPermission]]]
-"""Topic permissions by user, vhost and exchange."""
+Principal = str | Token
+"""The name of an internal user, or an access token."""
+
+_MATCH_ALL = frozenset({".*", "^.*", ".*$", "^.*$", "^"})
 
 
-class Authorizer:
+class Authorizer(ABC):
     """The permissions of one user in one vhost. Methods raise ``AmqpError`` 403 for what is not allowed."""
 
-    def __init__(self, permissions: Permissions, user: str, vhost: str) -> None:
-        self._permission = permissions.get(user, {}).get(vhost, Permission())
+    def __init__(self, user: str, vhost: str) -> None:
         self._user = user
         self._vhost = vhost
 
+    @abstractmethod
+    def _allows(self, access: Access, name: str) -> bool: ...
+
+    @abstractmethod
+    def _allows_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
+    ) -> bool: ...
+
     def configure(self, kind: ResourceKind, name: str) -> None:
-        self._check(self._permission.configure, kind, name)
+        self._check("configure", kind, name)
 
     def write(self, kind: ResourceKind, name: str) -> None:
-        self._check(self._permission.write, kind, name)
+        self._check("write", kind, name)
 
     def read(self, kind: ResourceKind, name: str) -> None:
-        self._check(self._permission.read, kind, name)
+        self._check("read", kind, name)
 
     def any(self, kind: ResourceKind, name: str) -> None:
         """At least one of the three, as passive declarations need."""
-        permission = self._permission
-        for pattern in (permission.read, permission.write):
-            if matches(pattern, _public(kind, name)):
-                return
-        self.configure(kind, name)
-
-    def _check(self, pattern: str, kind: ResourceKind, name: str) -> None:
         shown = _public(kind, name)
-        if not matches(pattern, shown):
+        if not self._allows("read", shown) and not self._allows("write", shown):
+            self.configure(kind, name)
+
+    def topic(self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None = None) -> None:
+        """Check publishing (``write``) or binding (``read``) with a routing key at a topic exchange.
+
+        ``key`` None stands for every key. Raises ``AmqpError`` 406 when ``budget`` is used up.
+        """
+        if not self._allows_topic(access, exchange, key, budget):
+            topic = "all topics" if key is None else f"topic '{key}'"
+            raise errors.access_refused(
+                f"access to {topic} in exchange '{exchange}' in vhost '{self._vhost}' "
+                f"refused for user '{self._user}'"
+            )
+
+    def _check(self, access: Access, kind: ResourceKind, name: str) -> None:
+        shown = _public(kind, name)
+        if not self._allows(access, shown):
             named = errors.resource(kind, shown, self._vhost)
             raise errors.access_refused(f"access to {named} refused for user '{self._user}'")
 
 
-def check_topic(
-    permissions: TopicPermissions,
-    user: str,
-    vhost: str,
-    exchange: str,
-    key: str,
-    *,
-    write: bool,
-    budget: WorkBudget | None = None,
-) -> None:
-    """Whether ``user`` may publish (``write``) or bind with routing key ``key`` at a topic exchange: always
-    where no topic permission is set for it. Raises ``AmqpError`` 403, or 406 when ``budget`` is used up."""
-    granted = permissions.get(user, {}).get(vhost, {}).get(exchange)
-    if granted is None:
-        return
-    pattern = granted.write if write else granted.read
-    for name, value in (("{username}", user), ("{vhost}", vhost)):
-        pattern = pattern.replace(name, re.escape(value))
-    if not matches(pattern, key, budget):
-        raise errors.access_refused(
-            f"access to topic '{key}' in exchange '{exchange}' in vhost '{vhost}' refused for user '{user}'"
-        )
+class UserAuthorizer(Authorizer):
+    """Checks an internal user. Without a topic permission for an exchange, every routing key is allowed."""
+
+    def __init__(
+        self, user: str, vhost: str, permission: Permission | None, topics: Mapping[str, TopicPermission]
+    ) -> None:
+        super().__init__(user, vhost)
+        self._permission = permission
+        self._topics = topics
+
+    def _allows(self, access: Access, name: str) -> bool:
+        return self._permission is not None and matches(getattr(self._permission, access), name)
+
+    def _allows_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
+    ) -> bool:
+        granted = self._topics.get(exchange)
+        if granted is None:
+            return True
+        pattern = granted.write if access == "write" else granted.read
+        if key is None:
+            return pattern in _MATCH_ALL
+        for name, value in (("{username}", self._user), ("{vhost}", self._vhost)):
+            pattern = pattern.replace(name, re.escape(value))
+        return matches(pattern, key, budget)
+
+
+class TokenAuthorizer(Authorizer):
+    """Checks the scopes of an access token, and nothing else."""
+
+    def __init__(self, token: Token, vhost: str) -> None:
+        super().__init__(token.user, vhost)
+        self._token = token
+
+    def _allows(self, access: Access, name: str) -> bool:
+        return self._token.allows(access, self._vhost, name)
+
+    def _allows_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
+    ) -> bool:
+        return self._token.allows_topic(access, self._vhost, exchange, key, budget)
 
 
 def _public(kind: ResourceKind, name: str) -> str:

@@ -132,19 +132,36 @@ def delete_vhost(name: str) -> Command:
     return {"op": "delete_vhost", "vhost": name}
 
 
-def set_user(name: str, password_hash: str | None = None, tags: Iterable[str] | None = None) -> Command:
+def set_user(
+    name: str,
+    password_hash: str | None = None,
+    tags: Iterable[str] | None = None,
+    limits: Mapping[str, object] | None = None,
+) -> Command:
     """Create or change a user; None leaves what a user has, and means none for a new one.
 
-    An empty ``password_hash`` takes the password away. Raises ``ValueError`` for a malformed one.
+    An empty ``password_hash`` takes the password away. Raises ``ValueError`` for a malformed one. For ``limits``
+    see ``set_user_limits``.
     """
     if password_hash:
         parse(password_hash)
+    check_limits(limits or {}, "user")
     return {
         "op": "set_user",
         "user": name,
         "password_hash": password_hash,
         "tags": None if tags is None else list(tags),
+        **({"limits": dict(limits)} if limits else {}),
     }
+
+
+def set_user_limits(user: str, limits: Mapping[str, object]) -> Command:
+    """Change the named limits of a user; a negative value removes one. Needs ``USER_LIMITS_FORMAT``.
+
+    Raises ``AmqpError`` 406 for an unknown limit.
+    """
+    check_limits(limits, "user")
+    return {"op": "set_user_limits", "user": user, "limits": dict(limits)}
 
 
 def delete_user(name: str) -> Command:

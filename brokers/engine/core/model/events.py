@@ -41,7 +41,7 @@ class QueueDeleted:
 
 @dataclass(frozen=True, slots=True)
 class DefinitionsChanged:
-    """Exchanges, bindings, permissions or the description of a vhost are others: what nodes only look up."""
+    """Exchanges, bindings, limits or the description of a vhost are others: what nodes only look up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +65,9 @@ class VHostDeleted:
 
 @dataclass(frozen=True, slots=True)
 class UserChanged:
-    """The user is new, or has another password (``password``) or other tags."""
+    """The user is new, or has another password, other tags, or other permissions or topic permissions."""
 
     name: str
-    password: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,18 @@ from typing import NamedTuple
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.model import snapshot
-from brokers.engine.core.model.authorize import CONSOLE, Authorizer, may_open
+from brokers.engine.core.model.authorize import (
+    CONSOLE,
+    Authorizer,
+    Principal,
+    TokenAuthorizer,
+    UserAuthorizer,
+    may_open,
+)
 from brokers.engine.core.model.changes import CHANGES, Change
 from brokers.engine.core.model.commands import Command
 from brokers.engine.core.model.events import Event, NodeChanged, NodeRemoved
+from brokers.engine.core.model.scopes import Token
 from brokers.engine.core.model.sessions import Answer, StaleCommand
 from brokers.engine.core.model.state import MetadataState
 from brokers.engine.core.model.topology import Permission
@@ -110,16 +118,24 @@ class Metadata:
         """A hash of the state, to compare replicas by."""
         return hashlib.sha256(self.snapshot()).hexdigest()
 
-    def authorizer(self, user: str | None, vhost: str) -> Authorizer:
+    def authorizer(self, user: Principal | None, vhost: str) -> Authorizer:
         """Checks of what ``user`` (None: an operator of the cluster) may do in ``vhost``, as of now."""
-        if user in (None, CONSOLE):
-            everything = {"": {vhost: Permission(".*", ".*", ".*")}}
-            return Authorizer(everything, "", vhost)
-        return Authorizer(self.state.permissions, user, vhost)
+        if isinstance(user, Token):
+            return TokenAuthorizer(user, vhost)
+        if user is None or user == CONSOLE:
+            return UserAuthorizer("", vhost, Permission(".*", ".*", ".*"), {})
+        permission = self.state.permissions.get(user, {}).get(vhost)
+        topics = self.state.topic_permissions.get(user, {}).get(vhost, {})
+        return UserAuthorizer(user, vhost, permission, topics)
 
-    def check_open(self, user: str, vhost: str) -> None:
+    def check_open(self, user: Principal, vhost: str) -> None:
         """Whether ``user`` may open ``vhost``. Raises ``AmqpError`` 530 when it is missing or refused."""
         self.state.vhost(vhost)
+        if isinstance(user, Token):
+            # The console's own virtual hosts are closed to tokens, whatever their scopes match.
+            if vhost.startswith(CONSOLE) or not user.grants(vhost):
+                raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{user.user}'")
+            return
         if user != CONSOLE and not may_open(self.state.permissions, user, vhost):
             raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{user}'")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.model.patterns import check_pattern, matches
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 APPLY_TO = ("all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams")
 MAX_CONNECTIONS, MAX_QUEUES = "max-connections", "max-queues"
 LIMITS = (MAX_CONNECTIONS, MAX_QUEUES)
+MAX_CHANNELS = "max-channels"
+USER_LIMITS = (MAX_CONNECTIONS, MAX_CHANNELS)
 """What may be limited in a vhost."""
 ALTERNATE_EXCHANGE = "alternate-exchange"
 
@@ -139,12 +141,11 @@ def _wrong(key: str, value: object) -> str | None:
     return check(value)
 
 
-def check_limits(limits: dict[str, int]) -> None:
-    """Check limits of a vhost. Raises ``AmqpError`` 406 for an unknown one or no whole number."""
+def check_limits(limits: Mapping[str, object], of: Literal["vhost", "user"] = "vhost") -> None:
+    """Check limits of a vhost or user. Raises ``AmqpError`` 406 for an unknown one or no whole number."""
+    known = LIMITS if of == "vhost" else USER_LIMITS
     for name, value in limits.items():
-        if name not in LIMITS:
-            raise errors.precondition_failed(
-                f"'{name}' is no limit of a vhost; there are {', '.join(LIMITS)}"
-            )
+        if name not in known:
+            raise errors.precondition_failed(f"'{name}' is no limit of a {of}; there are {', '.join(known)}")
         if not isinstance(value, int) or isinstance(value, bool):
             raise errors.precondition_failed(f"limit '{name}' must be a whole number, not {value!r}")

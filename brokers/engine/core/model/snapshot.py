@@ -73,6 +73,8 @@ def dump(state: MetadataState) -> bytes:
     # Nodes that know no other format write no such field, and are to have equal snapshots.
     if state.format != FIRST_FORMAT:
         value["cluster_format"] = state.format
+    if state.user_limits:
+        value["user_limits"] = state.user_limits
     if state.moved:
         value["moved"] = sorted(state.moved)
     return to_text(value).encode("ascii")
@@ -126,6 +128,7 @@ def _load(value: dict[str, Any]) -> MetadataState:
     for item in value["vhosts"]:
         _load_vhost(state, item)
     state.users = {name: User(name, hash_, tuple(tags)) for name, hash_, tags in value["users"]}
+    state.user_limits = {user: dict(limits) for user, limits in value.get("user_limits", {}).items()}
     for user, vhost, configure, write, read in value["permissions"]:
         state.permissions.setdefault(user, {})[vhost] = Permission(configure, write, read)
     for user, vhost, exchange, write, read in value.get("topic_permissions", ()):
@@ -165,11 +168,9 @@ def difference(before: MetadataState, after: MetadataState) -> list[Event]:
     events += [VHostCreated(name) for name in after.vhosts if name not in before.vhosts]
     events += _queue_differences(before, after)
     events += [UserDeleted(name) for name in before.users if name not in after.users]
-    for name, user in after.users.items():
-        known = before.users.get(name)
-        if known != user:
-            same = known is not None and known.password_hash == user.password_hash
-            events.append(UserChanged(name, password=not same))
+    events += [
+        UserChanged(name) for name in after.users if _access_of(before, name) != _access_of(after, name)
+    ]
     events += [PoliciesChanged(v.name) for v in after.vhosts.values() if _policies_differ(before, v)]
     events += [
         TracingChanged(name)
@@ -179,6 +180,10 @@ def difference(before: MetadataState, after: MetadataState) -> list[Event]:
     events += [NodeRemoved(node) for id_, node in before.nodes.items() if id_ not in after.nodes]
     events += [NodeChanged(node) for id_, node in after.nodes.items() if before.nodes.get(id_) != node]
     return events if events or dump(before) == dump(after) else [DefinitionsChanged()]
+
+
+def _access_of(state: MetadataState, user: str) -> tuple[object, ...]:
+    return state.users.get(user), state.permissions.get(user), state.topic_permissions.get(user)
 
 
 def _policies_differ(before: MetadataState, vhost: VHost) -> bool:

@@ -32,6 +32,8 @@ FIRST_FORMAT = 4
 """The first format of the cluster that can give way to another, see ``raise_format``."""
 ZONES_FORMAT = 6
 """From this format on zones count. Nodes that know none would place the same queue differently."""
+USER_LIMITS_FORMAT = 8
+"""From this format on users can have limits. Older nodes can neither apply nor store them."""
 
 QueueKey = tuple[str, str]
 """(vhost, name)"""
@@ -48,6 +50,8 @@ class MetadataState:
         self.next_node = 1
         self.vhosts: dict[str, VHost] = {}
         self.users: dict[str, User] = {}
+        self.user_limits: dict[str, dict[str, int]] = {}
+        """By user and name of the limit. Only users that have a limit are listed."""
         self.permissions: dict[str, dict[str, Permission]] = {}
         self.topic_permissions: dict[str, dict[str, dict[str, TopicPermission]]] = {}
         """By user, vhost and exchange."""

@@ -24,6 +24,8 @@ BASIS: tuple[Command, ...] = (
     commands.set_vhost("v"),
     commands.set_vhost_limits("/", {"max-queues": 10}),
     commands.set_user("u", HASH, ["administrator"]),
+    commands.set_user("u", limits={"max-connections": 1}),
+    commands.set_user_limits("u", {"max-channels": 1}),
     commands.set_permissions("u", "/", "", "", ""),
     commands.set_topic_permissions("u", "/", "amq.topic", "", ""),
     commands.set_policy("/", Policy("p", "q", definition={"max-length": 1})),

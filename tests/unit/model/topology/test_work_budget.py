@@ -10,7 +10,7 @@ import pytest
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.model import commands
-from brokers.engine.core.model.authorize import check_topic
+from brokers.engine.core.model.authorize import UserAuthorizer
 from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.patterns import matches
@@ -108,11 +108,11 @@ def alternate_exchange_policies() -> Operation:
 
 
 def topic_permissions() -> Operation:
-    permissions = {"user": {"/": {"x": TopicPermission(".*a.*", "")}}}
+    allowed = UserAuthorizer("user", "/", None, {"x": TopicPermission(".*a.*", "")})
 
     def check(budget: WorkBudget) -> None:
         for key in CC_KEYS:
-            check_topic(permissions, "user", "/", "x", key + LONG_KEY, write=True, budget=budget)
+            allowed.topic("write", "x", key + LONG_KEY, budget)
 
     return check
 

@@ -35,6 +35,7 @@ CHANGES: Mapping[str, Change] = {
     "set_tracing": people.set_tracing,
     "delete_vhost": people.delete_vhost,
     "set_user": people.set_user,
+    "set_user_limits": people.set_user_limits,
     "delete_user": people.delete_user,
     "set_permissions": people.set_permissions,
     "clear_permissions": people.clear_permissions,

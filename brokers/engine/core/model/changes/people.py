@@ -61,9 +61,9 @@ def delete_vhost(state: MetadataState, command: Command) -> tuple[object, list[E
     events = state.remove_queues((*vhost.queues.values(), *vhost.delays.values()), Reason.VHOST_DELETED)
     del state.vhosts[name]
     for user in list(state.permissions):
-        events += _clear(state, user, name)
+        _clear(state, user, name)
     for user in list(state.topic_permissions):
-        events += _clear_topics(state, user, name)
+        _clear_topics(state, user, name)
     return None, [*events, VHostDeleted(name)]
 
 
@@ -72,6 +72,7 @@ def set_user(state: MetadataState, command: Command) -> tuple[object, list[Event
     name = text(command, "user")
     password_hash = optional_text(command, "password_hash")
     tags = None if command.get("tags") is None else texts(command, "tags")
+    limits = {} if command.get("limits") is None else mapping(command, "limits")
     if not name:
         raise errors.precondition_failed("the name of a user must not be empty")
     before = state.users.get(name) or User(name, "")
@@ -80,23 +81,42 @@ def set_user(state: MetadataState, command: Command) -> tuple[object, list[Event
         before.password_hash if password_hash is None else password_hash,
         before.tags if tags is None else tags,
     )
+    events = _merge_user_limits(state, name, limits)
     if state.users.get(name) == after:
-        return {"created": False}, []
+        return {"created": False}, events
     created = name not in state.users
     state.users[name] = after
-    return {"created": created}, [UserChanged(name, password=before.password_hash != after.password_hash)]
+    return {"created": created}, [UserChanged(name)]
+
+
+def set_user_limits(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Change the named limits of a user; 404 for an unknown user. Open connections and channels stay."""
+    user, limits = text(command, "user"), mapping(command, "limits")
+    _known(state, user)
+    return None, _merge_user_limits(state, user, limits)
+
+
+def _merge_user_limits(state: MetadataState, user: str, changes: dict[str, object]) -> list[Event]:
+    before = state.user_limits.get(user, {})
+    merged = {**before, **changes}
+    after = {name: value for name, value in merged.items() if isinstance(value, int) and value >= 0}
+    if after == before:
+        return []
+    if after:
+        state.user_limits[user] = after
+    else:
+        del state.user_limits[user]
+    return [DefinitionsChanged()]
 
 
 def delete_user(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
     name = text(command, "user")
     _known(state, name)
-    events: list[Event] = []
-    for vhost in list(state.permissions.get(name, {})):
-        events += _clear(state, name, vhost)
-    for vhost in list(state.topic_permissions.get(name, {})):
-        events += _clear_topics(state, name, vhost)
+    state.permissions.pop(name, None)
+    state.topic_permissions.pop(name, None)
+    state.user_limits.pop(name, None)
     del state.users[name]
-    return None, [*events, UserDeleted(name)]
+    return None, [UserDeleted(name)]
 
 
 def set_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -108,7 +128,7 @@ def set_permissions(state: MetadataState, command: Command) -> tuple[object, lis
     if state.permissions.get(user, {}).get(vhost) == permission:
         return None, []
     state.permissions.setdefault(user, {})[vhost] = permission
-    return None, [DefinitionsChanged()]
+    return None, [UserChanged(user)]
 
 
 def clear_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -123,7 +143,7 @@ def _clear(state: MetadataState, user: str, vhost: str) -> list[Event]:
         return []
     if not granted:
         del state.permissions[user]
-    return [DefinitionsChanged()]
+    return [UserChanged(user)]
 
 
 def set_topic_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -136,7 +156,7 @@ def set_topic_permissions(state: MetadataState, command: Command) -> tuple[objec
     if granted.get(exchange) == permission:
         return None, []
     granted[exchange] = permission
-    return None, [DefinitionsChanged()]
+    return None, [UserChanged(user)]
 
 
 def clear_topic_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -156,7 +176,7 @@ def _clear_topics(state: MetadataState, user: str, vhost: str, exchange: str | N
         del of_user[vhost]
     if user in state.topic_permissions and not of_user:
         del state.topic_permissions[user]
-    return [DefinitionsChanged()] if gone else []
+    return [UserChanged(user)] if gone else []
 
 
 def _known(state: MetadataState, user: str) -> None:

@@ -8,6 +8,7 @@ from typing import Literal
 
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.methods import Method
+from brokers.engine.core.model.authorize import Principal
 from brokers.engine.core.model.commands import Command
 from brokers.engine.core.model.empty_check import EmptyCheck
 from brokers.engine.core.model.metadata import Result
@@ -24,7 +25,7 @@ class Context:
     """
 
     vhost: str
-    user: str | None
+    user: Principal | None
     connection: str
     node: int
     new_name: Callable[[str], str]

@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.errors import resource
 from brokers.engine.core.amqp.properties import BasicProperties, parse_expiration
-from brokers.engine.core.model.authorize import check_topic
+from brokers.engine.core.model.authorize import Authorizer, Principal
 from brokers.engine.core.model.budget import WorkBudget
+from brokers.engine.core.model.delayed import DELAYED_MESSAGE, DELAYED_TYPE
 from brokers.engine.core.model.equivalence import check_access
 from brokers.engine.core.model.handlers.decision import Context
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.queue_arguments import STREAM
 from brokers.engine.core.model.routing import check_sender_routes
-from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, QueueInfo, ResourceKind
+from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, Binding, Exchange, QueueInfo, ResourceKind
 from brokers.engine.core.model.vhost import VHost
 
 _NO_LINE_ENDS = str.maketrans("", "", "\r\n")
@@ -59,7 +60,7 @@ def usable_queue(metadata: Metadata, context: Context, name: str) -> QueueInfo:
 def publishable(
     metadata: Metadata,
     vhost: str,
-    user: str,
+    user: Principal,
     exchange: str,
     keys: Sequence[str] = (),
     budget: WorkBudget | None = None,
@@ -69,19 +70,45 @@ def publishable(
     Holds until ``metadata.generation`` changes. Raises ``AmqpError``: 403 without write permission or for
     an internal exchange, 404 when there is none, 406 when topic permissions use up ``budget``.
     """
-    metadata.authorizer(user, vhost).write(ResourceKind.EXCHANGE, exchange)
+    allowed = metadata.authorizer(user, vhost)
+    allowed.write(ResourceKind.EXCHANGE, exchange)
     if exchange != DEFAULT_EXCHANGE:
         found = metadata.state.exchange(vhost, exchange)
         if found.internal:
             raise errors.access_refused(
                 f"cannot publish to internal {resource(ResourceKind.EXCHANGE, exchange, vhost)}"
             )
-        if found.type == "topic":
+        if routes_by_topic(found):
             for key in keys:
-                check_topic(
-                    metadata.state.topic_permissions, user, vhost, exchange, key, write=True, budget=budget
-                )
+                allowed.topic("write", exchange, key, budget)
     return metadata.state.vhost(vhost)
+
+
+def routing_type(exchange: Exchange) -> str:
+    """Return the type by which ``exchange`` matches its bindings. A delayed exchange names it in an argument."""
+    return str(exchange.arguments.get(DELAYED_TYPE)) if exchange.type == DELAYED_MESSAGE else exchange.type
+
+
+def routes_by_topic(exchange: Exchange | None) -> bool:
+    return exchange is not None and routing_type(exchange) == "topic"
+
+
+def check_binding_source(allowed: Authorizer, vhost: VHost, binding: Binding) -> None:
+    """Raise ``AmqpError`` 403 unless the user may read what ``binding`` takes from its source exchange."""
+    allowed.read(ResourceKind.EXCHANGE, binding.source)
+    if routes_by_topic(vhost.exchanges.get(binding.source)):
+        allowed.topic("read", binding.source, binding.routing_key)
+
+
+def check_forwarding(allowed: Authorizer, vhost: VHost, exchange: str, key: str | None = None) -> None:
+    """Raise ``AmqpError`` 403 unless the user may have the broker forward messages to ``exchange``.
+
+    ``key`` is the routing key that they get, or None if they keep their own. Forwarded messages are not checked,
+    so without this a dead-letter exchange, alternate exchange or exchange binding would bypass topic permissions.
+    """
+    allowed.write(ResourceKind.EXCHANGE, exchange)
+    if routes_by_topic(vhost.exchanges.get(exchange)):
+        allowed.topic("write", exchange, key)
 
 
 def check_properties(properties: BasicProperties) -> None:

@@ -7,7 +7,7 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.errors import resource
 from brokers.engine.core.model import commands
 from brokers.engine.core.model.arguments import Arguments, string_argument, type_name
-from brokers.engine.core.model.authorize import check_not_default_exchange, check_not_reserved, check_topic
+from brokers.engine.core.model.authorize import check_not_default_exchange, check_not_reserved
 from brokers.engine.core.model.deduplication import DEDUPLICATION, check_deduplication_arguments
 from brokers.engine.core.model.delayed import DELAYED_MESSAGE, DELAYED_TYPE, check_delayed_arguments
 from brokers.engine.core.model.empty_check import EmptyCheck
@@ -19,12 +19,25 @@ from brokers.engine.core.model.equivalence import (
     check_string,
 )
 from brokers.engine.core.model.handlers.decision import AskQueue, Commit, Context, Decision, after
-from brokers.engine.core.model.handlers.names import check_takes, clean, queue_name, usable_queue
+from brokers.engine.core.model.handlers.names import (
+    check_binding_source,
+    check_forwarding,
+    check_takes,
+    clean,
+    queue_name,
+    routing_type,
+    usable_queue,
+)
 from brokers.engine.core.model.hashing import CONSISTENT_HASH, check_hash_arguments, check_weight
 from brokers.engine.core.model.metadata import Metadata, Result
 from brokers.engine.core.model.placement import asked_size, group_size
 from brokers.engine.core.model.policies import ALTERNATE_EXCHANGE
-from brokers.engine.core.model.queue_arguments import DEAD_LETTER_EXCHANGE, QUEUE_TYPE, check_queue_arguments
+from brokers.engine.core.model.queue_arguments import (
+    DEAD_LETTER_EXCHANGE,
+    DEAD_LETTER_KEY,
+    QUEUE_TYPE,
+    check_queue_arguments,
+)
 from brokers.engine.core.model.tables import TABLES, X_MATCH, X_MATCH_MODES
 from brokers.engine.core.model.topic import check_binding_key
 from brokers.engine.core.model.topology import RESERVED_PREFIX, Binding, Exchange, QueueInfo, ResourceKind
@@ -61,7 +74,8 @@ def declare_queue(metadata: Metadata, context: Context, method: m.QueueDeclare) 
     dead_letters = check_string(ResourceKind.QUEUE, name, context.vhost, arguments, DEAD_LETTER_EXCHANGE)
     if dead_letters is not None:
         allowed.read(ResourceKind.QUEUE, name)
-        allowed.write(ResourceKind.EXCHANGE, dead_letters)
+        key = string_argument(arguments, DEAD_LETTER_KEY)
+        check_forwarding(allowed, metadata.state.vhost(context.vhost), dead_letters, key)
     check_queue_arguments(resource(ResourceKind.QUEUE, name, context.vhost), arguments)
     check_replicated(context.vhost, name, durable, method.auto_delete, owner is not None, arguments)
 
@@ -188,7 +202,7 @@ def declare_exchange(metadata: Metadata, context: Context, method: m.ExchangeDec
     alternate = check_string(ResourceKind.EXCHANGE, name, context.vhost, method.arguments, ALTERNATE_EXCHANGE)
     if alternate is not None:
         allowed.read(ResourceKind.EXCHANGE, name)
-        allowed.write(ResourceKind.EXCHANGE, alternate)
+        check_forwarding(allowed, metadata.state.vhost(context.vhost), alternate)
     exchange = Exchange(
         context.vhost,
         name,
@@ -235,9 +249,6 @@ def bind(metadata: Metadata, context: Context, method: m.QueueBind | m.ExchangeB
     binding = _binding(context, method)
     _authorize(metadata, context, binding)
     source = metadata.state.exchange(context.vhost, binding.source)
-    if source.type == "topic" and context.user is not None:
-        topics, key = metadata.state.topic_permissions, binding.routing_key
-        check_topic(topics, context.user, context.vhost, source.name, key, write=False)
     if binding.kind is ResourceKind.QUEUE:
         check_access(metadata.state.queue(context.vhost, binding.destination), context.connection)
     else:
@@ -253,6 +264,8 @@ def bind(metadata: Metadata, context: Context, method: m.QueueBind | m.ExchangeB
     vhost = metadata.state.vhosts[context.vhost]
     if vhost.has_binding(binding.key):
         return reply
+    if binding.kind is ResourceKind.EXCHANGE:
+        check_forwarding(metadata.authorizer(context.user, context.vhost), vhost, binding.destination)
     if len(vhost.bindings) >= MAX_BINDINGS:
         raise errors.precondition_failed(
             f"cannot bind {binding.kind.value} '{binding.destination}': "
@@ -296,13 +309,11 @@ def _authorize(metadata: Metadata, context: Context, binding: Binding) -> None:
     if binding.kind is ResourceKind.EXCHANGE:
         check_not_default_exchange(binding.destination)
     check_not_default_exchange(binding.source)
-    allowed.read(ResourceKind.EXCHANGE, binding.source)
+    check_binding_source(allowed, metadata.state.vhost(context.vhost), binding)
 
 
 def _validate(source: Exchange, binding: Binding) -> None:
-    type_ = source.type
-    if type_ == DELAYED_MESSAGE:
-        type_ = str(source.arguments.get(DELAYED_TYPE))
+    type_ = routing_type(source)
     if type_ == CONSISTENT_HASH:
         check_weight(binding.routing_key)
     if type_ == "topic":

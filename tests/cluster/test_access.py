@@ -1,0 +1,117 @@
+"""Revocation, user limits and OAuth 2 logins across nodes, with pika and a real identity provider."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pika
+import pytest
+from pika.exceptions import AMQPConnectionError, ChannelClosedByBroker, ConnectionClosedByBroker
+
+from brokers.engine.control.protocol import ControlError
+from tests.cluster.clients import channel_on, connect, get, wait_until_closed
+from tests.cluster.harness import Cluster
+from tests.console.identity_provider import Provider, provider
+
+LOGIN = ("anna", "secret")
+CALLBACK = "http://testserver/callback"
+
+
+@pytest.fixture(scope="module")
+def identity_provider() -> Iterator[Provider]:
+    with provider() as running:
+        running.register(CALLBACK)
+        yield running
+
+
+@pytest.fixture(scope="module")
+def _cluster_of_module(
+    tmp_path_factory: pytest.TempPathFactory, identity_provider: Provider
+) -> Iterator[Cluster]:
+    environment = {
+        "MQ_OAUTH_ISSUER": identity_provider.url,
+        "MQ_OAUTH_RESOURCE_SERVER_ID": "console",  # The provider's audience is the client ID.
+        "MQ_OAUTH_ADDITIONAL_SCOPES_KEY": "groups",
+    }
+    with Cluster(tmp_path_factory.mktemp("access") / "home", env=environment) as cluster:
+        yield cluster.start()
+
+
+def add_user(cluster: Cluster) -> None:
+    cluster.control.call("set_user", {"name": "anna", "password": "secret"})
+    everything = dict.fromkeys(("configure", "write", "read"), ".*")
+    cluster.control.call("set_permissions", {"user": "anna", "vhost": "/", **everything})
+
+
+def hold_a_message(cluster: Cluster, connection: pika.BlockingConnection) -> Any:
+    """Return a channel that consumes from ``orders`` and has not acknowledged its message."""
+    channel, bodies = connection.channel(), []
+    channel.queue_declare("orders", durable=True)
+    channel.basic_consume("orders", lambda *delivery: bodies.append(delivery[3]))
+    channel.basic_publish("", "orders", b"held")
+    cluster.wait_for(lambda: connection.process_data_events(0.01) or bodies or None, "the delivery")
+    return channel
+
+
+def assert_requeued(cluster: Cluster) -> None:
+    with channel_on(cluster, "node1") as channel:
+        method, _, body = get(channel, "orders")
+    assert (method.redelivered, body) == (True, b"held")
+
+
+def test_clearing_permissions_on_one_node_disconnects_a_consumer_on_another(cluster: Cluster) -> None:
+    add_user(cluster)
+    connection = connect(cluster, "node3", LOGIN)
+    hold_a_message(cluster, connection)
+    cluster.control.call("delete_permissions", {"user": "anna", "vhost": "/"}, node="node1")
+    assert wait_until_closed(cluster, connection)[0] == 320
+    assert_requeued(cluster)
+
+
+def test_user_limits_count_across_nodes(cluster: Cluster) -> None:
+    def set_limits(limits: dict[str, int]) -> bool | None:
+        try:
+            cluster.control.call("set_user_limits", {"user": "anna", "limits": limits})
+        except ControlError as error:
+            if "cluster format" not in error.text:
+                raise
+            return None
+        return True
+
+    def refusal() -> str | None:
+        try:
+            with channel_on(cluster, "node2", LOGIN):
+                return None
+        except AMQPConnectionError as error:
+            return repr(error)
+
+    add_user(cluster)
+    cluster.wait_for(lambda: set_limits({"max-connections": 1}), "the cluster's format")
+    with channel_on(cluster, "node1", LOGIN):
+        assert "user connection limit (1) is reached" in cluster.wait_for(refusal, "a refused connection")
+        set_limits({"max-connections": -1, "max-channels": 1})
+        assert "maximum allowed user limit of (1)" in cluster.wait_for(refusal, "a refused channel")
+    cluster.wait_for(lambda: refusal() is None or None, "room for a channel")
+
+
+def test_a_token_is_used_narrowed_and_refused(cluster: Cluster, identity_provider: Provider) -> None:
+    def token(user: str, *scopes: str) -> str:
+        identity_provider.sign_in(user, *(f"console.{scope}" for scope in scopes))
+        return identity_provider.access_token(CALLBACK)
+
+    scopes = ("configure:%2F/orders", "write:%2F/amq.default", "read:%2F/ord*")
+    connection = connect(cluster, "node2", ("", token("shop", *scopes)))
+    channel = hold_a_message(cluster, connection)
+    with pytest.raises(ChannelClosedByBroker, match="refused for user 'shop'"):
+        connection.channel().queue_declare("payments")
+
+    connection.update_secret(token("shop", *scopes), "refresh")
+    channel.queue_declare("orders", passive=True)
+
+    connection.update_secret(token("shop", *scopes[:2]), "refresh")
+    assert_requeued(cluster)
+    assert channel.is_closed
+
+    with pytest.raises(ConnectionClosedByBroker, match="New secret was refused"):
+        connection.update_secret(token("mallory", *scopes), "refresh")

@@ -1,0 +1,279 @@
+"""Connected clients lose what they may no longer have, and users stay within their limits."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+import pytest
+
+from brokers.engine.control.protocol import ControlError
+from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.amqp.frames import method_frame
+from brokers.engine.core.amqp.limits import TimeSlice
+from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
+from brokers.engine.core.amqp.properties import BasicProperties
+from brokers.engine.core.model import commands
+from brokers.engine.core.model.metadata import Metadata
+from brokers.engine.core.model.state import USER_LIMITS_FORMAT
+from brokers.engine.core.session.link import QueueLink
+from brokers.engine.node import logins
+from brokers.engine.node.definitions import export
+from brokers.engine.node.revocation import Revocation
+from tests.patience import PATIENCE
+from tests.unit.amqp.recording import handshake, publish
+from tests.unit.node.test_bounded_work import Broker, Client, Run, run, until
+
+__all__ = ["run"]
+
+
+async def permit(broker: Broker, *, write: str = ".*", read: str = ".*") -> None:
+    await broker.call("set_permissions", user="guest", configure=".*", write=write, read=read)
+
+
+async def with_message(broker: Broker, **arguments: object) -> Client:
+    client = await broker.connect()
+    await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
+    client.send(publish(1))
+    await until(lambda: broker.messages("q") == 1)
+    return client
+
+
+@pytest.mark.parametrize("holder", ["consumer", "canceled consumer", "get", "stream consumer"])
+def test_losing_read_permission_closes_the_channel_and_requeues(run: Run, holder: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        is_stream = holder == "stream consumer"
+        client = await with_message(broker, **({"x-queue-type": "stream"} if is_stream else {}))
+        await client.call(m.BasicQos(prefetch_count=5))
+        consume = m.BasicConsume("q", "tag", arguments={"x-stream-offset": "first"} if is_stream else {})
+        await client.call(m.BasicGet("q") if holder == "get" else consume)
+        if holder != "get":
+            await client.expect(m.BasicDeliver)
+        if holder == "canceled consumer":
+            await client.call(m.BasicCancel("tag"))
+        for method in (m.ChannelOpen(), m.QueueDeclare("other"), m.BasicConsume("other", "kept")):
+            client.send(method_frame(2, method))
+        await client.expect(m.BasicConsumeOk)
+
+        await permit(broker, read="^other$")
+        close = await client.expect(m.ChannelClose)
+        assert (
+            close.reply_text == "ACCESS_REFUSED - access to queue 'q' in vhost '/' refused for user 'guest'"
+        )
+        assert client.socket.connection.is_open(2)
+        await permit(broker)
+        client.send(method_frame(2, m.BasicQos(prefetch_count=5)), method_frame(2, consume))
+        assert (await client.expect(m.BasicDeliver)).redelivered is not is_stream
+
+    run(scenario)
+
+
+def test_an_unanswered_get_is_revoked(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await with_message(broker)
+        monkeypatch.setattr(QueueLink, "get", lambda *args: None)
+        client.send(m.BasicGet("q"))
+        await permit(broker, read="")
+        assert (await client.expect(m.ChannelClose)).reply_code == 403
+
+    run(scenario)
+
+
+def test_a_reply_consumer_ends_only_with_access_to_the_virtual_host(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.BasicConsume(DIRECT_REPLY_TO, "tag", no_ack=True))
+        await permit(broker, read="")
+        await client.call(m.BasicQos())
+        await broker.call("delete_permissions", user="guest")
+        close = await client.expect(m.ConnectionClose)
+        assert close.reply_text == "CONNECTION_FORCED - access to vhost '/' was revoked for user 'guest'"
+
+    run(scenario)
+
+
+def test_a_reply_address_is_unreachable_from_another_virtual_host(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, outsider = await broker.connect(), Client(broker.node)
+        await client.call(m.BasicConsume(DIRECT_REPLY_TO, "tag", no_ack=True))
+        address = broker.node.replies.address(client.socket.connection.channels[1])
+        await broker.call("set_vhost", name="v")
+        await broker.call("set_permissions", vhost="v", user="guest", configure="", write=".*", read="")
+        outsider.send(
+            handshake(vhost=m.ConnectionOpen("v")), m.ChannelOpen(), publish(1, routing_key=address)
+        )
+        await outsider.call(m.BasicQos())
+        assert client.socket.connection.counts.deliver == 0
+        client.send(publish(1, routing_key=address))
+        await client.expect(m.BasicDeliver)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("change", ["read", "topic"])
+def test_a_revoked_binding_of_an_exclusive_queue_closes_the_connection(run: Run, change: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(
+            m.QueueDeclare("tap", exclusive=True), m.QueueBind("tap", "amq.rabbitmq.trace", "#")
+        )
+        await permit(broker, write="")
+        await client.call(m.BasicQos())
+        if change == "read":
+            await permit(broker, read="^tap$")
+        else:
+            await broker.call(
+                "set_topic_permissions", user="guest", exchange="amq.rabbitmq.trace", write="", read="^a"
+            )
+        assert "amq.rabbitmq.trace" in (await client.expect(m.ConnectionClose)).reply_text
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("change", "code"), [("write", 403), ("cc", 403), ("impersonator", 406)])
+def test_an_open_transaction_is_rolled_back(run: Run, change: str, code: int) -> None:
+    async def scenario(broker: Broker) -> None:
+        await broker.call("set_user", name="guest", tags=["impersonator"])
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("q"), m.QueueBind("q", "amq.topic", "#"), m.TxSelect())
+        properties = BasicProperties(user_id="other", headers={"CC": ["cc"]})
+        client.send(publish(1, exchange="amq.topic", properties=properties))
+        await client.call(m.BasicQos())
+        if change == "write":
+            await permit(broker, write="")
+        elif change == "cc":
+            await broker.call(
+                "set_topic_permissions", user="guest", exchange="amq.topic", write="^q$", read=""
+            )
+        else:
+            await broker.call("set_user", name="guest", tags=[])
+        assert (await client.expect(m.ChannelClose)).reply_code == code
+        assert broker.messages("q") == 0
+
+    run(scenario)
+
+
+def test_a_commit_that_overtakes_the_review_fails(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.TxSelect())
+        client.send(publish(1))
+        await client.call(m.BasicQos())
+        monkeypatch.setattr(Revocation, "review", lambda *args: None)
+        await permit(broker, write="")
+        client.send(m.TxCommit())
+        assert (await client.expect(m.ChannelClose)).reply_code == 403
+
+    run(scenario)
+
+
+def test_a_review_is_spread_over_turns_and_sees_later_changes(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await with_message(broker)
+        await client.call(*(m.BasicConsume("q", f"tag{number}") for number in range(10)))
+        deferred: list[Callable[[], None]] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(TimeSlice, "over", True)
+            patch.setattr(TimeSlice, "later", lambda self, action, lane=None: deferred.append(action))
+            await permit(broker, write="")
+            await permit(broker, read="")
+            turns = 0
+            while deferred:
+                deferred.pop()()
+                turns += 1
+        assert turns > 10
+        assert (await client.expect(m.ChannelClose)).reply_code == 403
+
+    run(scenario)
+
+
+def test_a_change_that_arrives_in_a_snapshot_revokes(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await with_message(broker)
+        await client.call(m.BasicConsume("q", "tag"))
+        leader = Metadata()
+        leader.restore(broker.node.service.metadata.snapshot())
+        leader.apply(commands.set_permissions("guest", "/", "", "", ""))
+        for event in broker.node.service.metadata.restore(leader.snapshot()):
+            broker.node.broker.topology_changed(event)
+        assert (await client.expect(m.ChannelClose)).reply_code == 403
+
+    run(scenario)
+
+
+def test_a_password_that_changes_while_it_is_checked_is_refused(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, changed = threading.Event(), threading.Event()
+
+    def verify_slowly(password: str, stored: str) -> bool:
+        started.set()
+        return changed.wait(PATIENCE)
+
+    async def scenario(broker: Broker) -> None:
+        monkeypatch.setattr(logins, "verify_password", verify_slowly)
+        client = Client(broker.node)
+        client.send(handshake())
+        await until(started.is_set)
+        await broker.call("set_user", name="guest", password="another")
+        changed.set()
+        assert (await client.expect(m.ConnectionClose)).reply_code == 403
+
+    run(scenario)
+
+
+async def wait_for_format(broker: Broker) -> None:
+    await until(lambda: broker.node.service.metadata.state.format >= USER_LIMITS_FORMAT)
+
+
+def test_user_limits_count_open_connections_and_channels(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        await wait_for_format(broker)
+        await broker.call("set_user_limits", user="guest", limits={"max-connections": 2})
+        await broker.call("set_user_limits", user="guest", limits={"max-channels": 2})
+        _first, second, third = await broker.connect(), await broker.connect(), Client(broker.node)
+        third.send(handshake())
+        assert (await third.expect(m.ConnectionClose)).reply_text == (
+            "NOT_ALLOWED - connection refused for user 'guest': user connection limit (2) is reached"
+        )
+        second.send(method_frame(2, m.ChannelOpen()))
+        assert (await second.expect(m.ConnectionClose)).reply_text == (
+            "NOT_ALLOWED - number of channels opened for user 'guest' "
+            "has reached the maximum allowed user limit of (2)"
+        )
+        await broker.connect()
+
+    run(scenario)
+
+
+def test_user_limits_survive_edits_snapshots_and_definitions(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        await wait_for_format(broker)
+        metadata = broker.node.service.metadata
+        await broker.call("set_user_limits", user="guest", limits={"max-channels": 3, "max-connections": -1})
+        await broker.call("set_user", name="guest", tags=[])
+        replica = Metadata()
+        replica.restore(metadata.snapshot())
+        definitions = export(replica.state)
+        await broker.call("delete_user", name="guest")
+        assert not metadata.state.user_limits
+        await broker.call("import_definitions", definitions=definitions)
+        assert [user["limits"] for user in await broker.call("list_users")] == [{"max-channels": 3}]
+
+    run(scenario)
+
+
+def test_user_limits_are_validated_and_wait_for_the_cluster_format(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        await wait_for_format(broker)
+        for user, limits in (("guest", {"max-queues": 1}), ("guest", {"max-channels": "1"}), ("nobody", {})):
+            with pytest.raises(ControlError):
+                await broker.call("set_user_limits", user=user, limits=limits)
+        broker.node.service.metadata.state.format = USER_LIMITS_FORMAT - 1
+        for method in ("set_user_limits", "set_user"):
+            with pytest.raises(ControlError, match="upgrade"):
+                await broker.call(method, user="guest", name="guest", limits={"max-channels": 1})
+
+    run(scenario)
