@@ -9,7 +9,6 @@ import pika
 import pytest
 from pika.exceptions import AMQPConnectionError, ChannelClosedByBroker, ConnectionClosedByBroker
 
-from brokers.engine.control.protocol import ControlError
 from tests.cluster.clients import channel_on, connect, get, wait_until_closed
 from tests.cluster.harness import Cluster
 from tests.console.identity_provider import Provider, provider
@@ -70,14 +69,8 @@ def test_clearing_permissions_on_one_node_disconnects_a_consumer_on_another(clus
 
 
 def test_user_limits_count_across_nodes(cluster: Cluster) -> None:
-    def set_limits(limits: dict[str, int]) -> bool | None:
-        try:
-            cluster.control.call("set_user_limits", {"user": "anna", "limits": limits})
-        except ControlError as error:
-            if "cluster format" not in error.text:
-                raise
-            return None
-        return True
+    def set_limits(limits: dict[str, int]) -> None:
+        cluster.control.call("set_user_limits", {"user": "anna", "limits": limits})
 
     def refusal() -> str | None:
         try:
@@ -87,7 +80,7 @@ def test_user_limits_count_across_nodes(cluster: Cluster) -> None:
             return repr(error)
 
     add_user(cluster)
-    cluster.wait_for(lambda: set_limits({"max-connections": 1}), "the cluster's format")
+    set_limits({"max-connections": 1})
     with channel_on(cluster, "node1", LOGIN):
         assert "user connection limit (1) is reached" in cluster.wait_for(refusal, "a refused connection")
         set_limits({"max-connections": -1, "max-channels": 1})

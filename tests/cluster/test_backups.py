@@ -146,6 +146,7 @@ def test_an_empty_cluster_gets_all_of_it(
     call = cluster.control.call
     call("set_vhost", {"name": "shop"})
     call("set_user", {"name": "ann", "password": "a secret", "tags": ["monitoring"]})
+    call("set_user_limits", {"user": "ann", "limits": {"max-channels": 20}})
     call("set_permissions", {"user": "ann", "vhost": "shop", "configure": ".*", "write": ".*", "read": ".*"})
     call("set_policy", {"name": "limit", "pattern": "^o", "definition": {"max-length": 10_000}})
     backup = back_up(row)
@@ -159,6 +160,7 @@ def test_an_empty_cluster_gets_all_of_it(
     )
     restore(row, backup)
     assert other.snapshot()["cluster"]["id"] != first
+    assert [user["limits"] for user in other.control.call("list_users")] == [{}, {"max-channels": 20}]
     with channel_on(other, "node1", ("ann", "a secret"), "shop") as channel:
         channel.queue_declare("hers", durable=True)
     assert [p["name"] for p in other.control.call("policies")] == ["limit"]

@@ -23,7 +23,6 @@ def test_there_and_back(rabbit: RabbitCluster, cluster: RabbitMQCluster, nodes: 
     call("set_vhost", {"name": "moved"})
     call("set_vhost_limits", {"vhost": "moved", "limits": {"max-queues": 50}})
     call("set_user", {"name": "ann", "password": "the password of ann", "tags": ["monitoring"]})
-    nodes.wait_for(lambda: "the cluster uses it" in nodes.log_tails(10_000), "the cluster's format")
     call("set_user_limits", {"user": "ann", "limits": {"max-channels": 20}})
     call("set_permissions", {"user": "ann", "vhost": "moved", "configure": ".*", "write": ".*", "read": ".*"})
     policy: dict[str, Any] = {"vhost": "moved", "pattern": "^o", "definition": {"max-length": 9}}

@@ -6,6 +6,7 @@ They act for the cluster's operators: no permission of a broker user binds them.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections import Counter
 from collections.abc import Callable
@@ -36,6 +37,9 @@ from brokers.engine.node.params import (
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
+
+FORMAT_TIMEOUT_S = 10.0
+FORMAT_POLL_INTERVAL_S = 0.05
 
 
 class AdminApi(Api):
@@ -72,16 +76,22 @@ class AdminApi(Api):
                 raise bad_params("a password must not be empty; leave it out for none")
             stored = hash_password(password, secrets.token_bytes(SALT_BYTES))
         tags = names(params, "tags") if params.get("tags") is not None else None
-        limits = self._user_limits(params) if params.get("limits") else None
+        limits = await self._user_limits(params) if params.get("limits") else None
         with caller_errors():
             command = commands.set_user(name, stored, tags, limits)
         return await self._commit(command)
 
     async def do_set_user_limits(self, params: Params) -> object:
-        return await self._commit(commands.set_user_limits(text(params, "user"), self._user_limits(params)))
+        limits = await self._user_limits(params)
+        return await self._commit(commands.set_user_limits(text(params, "user"), limits))
 
-    def _user_limits(self, params: Params) -> dict[str, object]:
-        if self._state.format < USER_LIMITS_FORMAT:
+    async def _user_limits(self, params: Params) -> dict[str, object]:
+        # A new cluster raises its format just after it starts, which is when definitions are imported.
+        deadline = self._node.now() + FORMAT_TIMEOUT_S
+        while self._state.format < USER_LIMITS_FORMAT:
+            if self._node.memberships.common_format() >= USER_LIMITS_FORMAT and self._node.now() < deadline:
+                await asyncio.sleep(FORMAT_POLL_INTERVAL_S)
+                continue
             raise ControlError(
                 CONFLICT,
                 f"user limits need cluster format {USER_LIMITS_FORMAT}, and the cluster has {self._state.format}; "

@@ -148,13 +148,18 @@ class Memberships:
                 self._submit(commands.add_node(node.name, node.addresses, node.id))
                 return
 
+    def common_format(self) -> int:
+        """Return the newest format that all nodes know, or 0 while one of them is unreachable."""
+        node, state = self._node, self._node.service.metadata.state
+        links = [node.peers.links.get(other) for other in state.nodes if other != node.me.id]
+        return min([FORMAT, *(link.newest if link is not None else 0 for link in links)])
+
     def _raise_format(self) -> None:
         """Use a newer format once all nodes know it. One that is away may run an older version when it is back."""
         node, state = self._node, self._node.service.metadata.state
         if not node.replication.multi.is_leader(METADATA_GROUP):
             return  # its leader does it
-        links = [node.peers.links.get(other) for other in state.nodes if other != node.me.id]
-        newest = min([FORMAT, *(link.newest if link is not None else 0 for link in links)])
+        newest = self.common_format()
         if newest > state.format:
             _log.info("all nodes know format %d: the cluster uses it, older versions can't come back", newest)
             self._submit(commands.raise_format(newest))

@@ -17,7 +17,7 @@ from brokers.engine.core.model import commands
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.state import USER_LIMITS_FORMAT
 from brokers.engine.core.session.link import QueueLink
-from brokers.engine.node import logins
+from brokers.engine.node import logins, membership
 from brokers.engine.node.definitions import export
 from brokers.engine.node.revocation import Revocation
 from tests.patience import PATIENCE
@@ -224,13 +224,8 @@ def test_a_password_that_changes_while_it_is_checked_is_refused(
     run(scenario)
 
 
-async def wait_for_format(broker: Broker) -> None:
-    await until(lambda: broker.node.service.metadata.state.format >= USER_LIMITS_FORMAT)
-
-
 def test_user_limits_count_open_connections_and_channels(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        await wait_for_format(broker)
         await broker.call("set_user_limits", user="guest", limits={"max-connections": 2})
         await broker.call("set_user_limits", user="guest", limits={"max-channels": 2})
         _first, second, third = await broker.connect(), await broker.connect(), Client(broker.node)
@@ -250,7 +245,6 @@ def test_user_limits_count_open_connections_and_channels(run: Run) -> None:
 
 def test_user_limits_survive_edits_snapshots_and_definitions(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        await wait_for_format(broker)
         metadata = broker.node.service.metadata
         await broker.call("set_user_limits", user="guest", limits={"max-channels": 3, "max-connections": -1})
         await broker.call("set_user", name="guest", tags=[])
@@ -265,12 +259,14 @@ def test_user_limits_survive_edits_snapshots_and_definitions(run: Run) -> None:
     run(scenario)
 
 
-def test_user_limits_are_validated_and_wait_for_the_cluster_format(run: Run) -> None:
+def test_user_limits_are_validated_and_wait_for_the_cluster_format(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(broker: Broker) -> None:
-        await wait_for_format(broker)
         for user, limits in (("guest", {"max-queues": 1}), ("guest", {"max-channels": "1"}), ("nobody", {})):
             with pytest.raises(ControlError):
                 await broker.call("set_user_limits", user=user, limits=limits)
+        monkeypatch.setattr(membership, "FORMAT", USER_LIMITS_FORMAT - 1)
         broker.node.service.metadata.state.format = USER_LIMITS_FORMAT - 1
         for method in ("set_user_limits", "set_user"):
             with pytest.raises(ControlError, match="upgrade"):
