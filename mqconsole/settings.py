@@ -52,6 +52,7 @@ MQ_METRICS_ALLOWED = environment.networks(
 MQ_METRICS_OBJECTS = environment.number("MQ_METRICS_OBJECTS", 2000, 0, 1_000_000)
 MQ_API_RATE = environment.number("MQ_API_RATE", 600, 1, 1_000_000)
 MQ_API_FAILURES = environment.number("MQ_API_FAILURES", 20, 1, 1_000_000)
+MQ_HTTP_CONNECTIONS = environment.number("MQ_HTTP_CONNECTIONS", 300, 1, 1_000_000)
 MQ_CHECK_PERIOD = environment.number("MQ_CHECK_PERIOD", 5, 1, 3600)
 MQ_HEARTBEAT_URL = os.environ.get("MQ_HEARTBEAT_URL", "").strip()
 MQ_PROOF_SECONDS = environment.number("MQ_PROOF_SECONDS", 300, 10, 3600)
@@ -71,7 +72,6 @@ INSTALLED_APPS = [
     "django.contrib.staticfiles",
     "django_htmx",
     "django_celery_beat",
-    "axes",
     "allauth",
     "allauth.account",
     "allauth.mfa",
@@ -90,6 +90,7 @@ MIDDLEWARE = [
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "mqconsole.people.throttle.DeviceCookieMiddleware",
     "mqconsole.people.login.SignInMiddleware",
     "mqconsole.people.declared_access.DeclaredAccessMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
@@ -182,10 +183,7 @@ CACHES: dict[str, dict[str, Any]] = {
 # --- people -------------------------------------------------------------------------------------------
 
 AUTH_USER_MODEL = "people.User"
-AUTHENTICATION_BACKENDS = [
-    "axes.backends.AxesStandaloneBackend",
-    "mqconsole.people.roles_backend.RolesBackend",
-]
+AUTHENTICATION_BACKENDS = ["mqconsole.people.roles_backend.RolesBackend"]
 LOGIN_URL = "login"
 LOGIN_REDIRECT_URL = "home"
 LOGOUT_REDIRECT_URL = "login"
@@ -199,6 +197,7 @@ PASSWORD_HASHERS = [
     "django.contrib.auth.hashers.ScryptPasswordHasher",
     "django.contrib.auth.hashers.PBKDF2PasswordHasher",
 ]
+SESSION_ENGINE = "mqconsole.people.sessions"
 SESSION_COOKIE_AGE = 12 * 3600
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
@@ -207,19 +206,12 @@ CSRF_COOKIE_SAMESITE = "Lax"
 CSRF_FAILURE_VIEW = "mqconsole.errors.csrf_failure"
 PASSWORD_RESET_TIMEOUT = 3600  # of a link that an admin makes
 
-# Ten failures within a quarter of an hour, for an account or from an address, and further attempts are refused
-# without a look at the password. They are answered as a wrong password is: that is why there is no middleware
-# of axes, which would tell (axes.W002).
-AXES_FAILURE_LIMIT = environment.number("MQ_LOGIN_FAILURES", 10, 3, 1000)
-AXES_COOLOFF_TIME = timedelta(minutes=environment.number("MQ_LOGIN_PAUSE", 15, 1, 1440))
-AXES_LOCKOUT_PARAMETERS = ["username", "ip_address"]
-AXES_RESET_ON_SUCCESS = True
-AXES_RESET_COOL_OFF_ON_FAILURE_DURING_LOCKOUT = False
-AXES_CLIENT_IP_CALLABLE = "mqconsole.people.address.client_address"
-AXES_ENABLE_ADMIN = False
-AXES_DISABLE_ACCESS_LOG = True
-AXES_VERBOSE = False
-SILENCED_SYSTEM_CHECKS = ["axes.W002"]
+# See mqconsole.people.throttle.
+MQ_LOGIN_FAILURES = environment.number("MQ_LOGIN_FAILURES", 10, 3, 1000)
+MQ_LOGIN_PAUSE = timedelta(minutes=environment.number("MQ_LOGIN_PAUSE", 15, 1, 1440))
+DEVICE_COOKIE_NAME = "__Host-device" if MQ_HTTPS else "device"
+# allauth's own limit on wrong codes is counted per process, and a success resets it for the whole address.
+ACCOUNT_RATE_LIMITS = {"login_failed": None}
 
 ACCOUNT_ADAPTER = "mqconsole.people.second_factor.ConsoleAccountAdapter"
 ACCOUNT_EMAIL_VERIFICATION = "none"
@@ -232,6 +224,9 @@ MQ_OIDC_URL = os.environ.get("MQ_OIDC_URL", "").strip()
 MQ_OIDC_NAME = os.environ.get("MQ_OIDC_NAME", "").strip() or "OpenID Connect"
 MQ_OIDC_CLAIM = os.environ.get("MQ_OIDC_CLAIM", "").strip() or "groups"
 MQ_OIDC_ROLES = environment.pairs("MQ_OIDC_ROLES")
+MQ_OIDC_CHECK_PERIOD = environment.number("MQ_OIDC_CHECK_PERIOD", 10, 1, 3600)
+MQ_OIDC_GRACE_PERIOD = environment.number("MQ_OIDC_GRACE_PERIOD", 900, 0, 86_400)
+SOCIALACCOUNT_REQUESTS_TIMEOUT = 5
 SOCIALACCOUNT_ADAPTER = "mqconsole.people.single_sign_on.SingleSignOnAdapter"
 SOCIALACCOUNT_LOGIN_ON_GET = True  # a form that leads elsewhere is against the content security policy
 SOCIALACCOUNT_PROVIDERS: dict[str, dict[str, Any]] = {
@@ -253,6 +248,10 @@ SOCIALACCOUNT_PROVIDERS: dict[str, dict[str, Any]] = {
 }
 
 MFA_ADAPTER = "mqconsole.people.second_factor.ConsoleMFAAdapter"
+MFA_FORMS = {
+    "authenticate": "mqconsole.people.second_factor.ThrottledAuthenticateForm",
+    "reauthenticate": "mqconsole.people.second_factor.ThrottledReauthenticateForm",
+}
 MFA_SUPPORTED_TYPES = ["totp", "webauthn", "recovery_codes"]
 MFA_WEBAUTHN_ALLOW_INSECURE_ORIGIN = not MQ_HTTPS  # browsers themselves allow it for localhost alone
 MFA_TOTP_TOLERANCE = 1  # half a minute early or late: clocks of telephones differ
@@ -329,6 +328,16 @@ CELERY_BEAT_SCHEDULE = {
     },
     "back up when it is due": {"task": "brokers.tasks.back_up_when_due", "schedule": 60.0},
     "export the audit's head": {"task": "mqconsole.audit.tasks.export_audit_head", "schedule": 60.0},
+    "revalidate single sign-on users": {
+        "task": "mqconsole.people.tasks.revalidate_single_sign_on_users",
+        "schedule": 60.0,
+        "options": {"expires": 60.0},
+    },
+    "delete expired sign-in records": {
+        "task": "mqconsole.people.tasks.delete_expired_sign_in_records",
+        "schedule": 600.0,
+        "options": {"expires": 600.0},
+    },
     "deliver notifications": {
         "task": "monitoring.tasks.deliver_notifications",
         "schedule": 5.0,
@@ -386,7 +395,6 @@ LOGGING = {
         "celery.app.trace": {"level": "WARNING"},
         "celery.beat": {"level": "WARNING"},
         "celery.worker.strategy": {"level": "WARNING"},
-        "axes": {"level": "WARNING"},
         "daphne": {"level": "WARNING"},
         "twisted": {"level": "WARNING"},
     },

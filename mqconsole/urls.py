@@ -18,6 +18,7 @@ from mqconsole.people.profile import ProfileView
 from mqconsole.people.settings_people import PeoplePage, PersonView
 from mqconsole.people.settings_roles import RolesPage, RoleView
 from mqconsole.people.settings_tokens import RevokeAnyTokenView, TokensPage
+from mqconsole.people.single_sign_on import start_sign_in
 from mqconsole.people.tokens import RevokeTokenView, TokensView
 
 handler500 = "mqconsole.errors.server_error"
@@ -50,7 +51,7 @@ urlpatterns = [
     path("login/", ConsoleLoginView.as_view(), name="account_login"),  # as allauth calls it
     path("login/", ConsoleLoginView.as_view(), name="socialaccount_login_cancelled"),  # likewise
     path("login/", ConsoleLoginView.as_view(), name="account_inactive"),  # likewise
-    path("login/oidc/<slug:provider_id>/login/", sso.login, name="openid_connect_login"),
+    path("login/oidc/<slug:provider_id>/login/", start_sign_in, name="openid_connect_login"),
     path("login/oidc/<slug:provider_id>/login/callback/", sso.callback, name="openid_connect_callback"),
     any_signed_in_user(path("account/proof/", ProofView.as_view(), name="account_reauthenticate")),
     any_signed_in_user(path("account/second-factor/", include("allauth.mfa.urls"))),

@@ -147,6 +147,9 @@ class LiveConsumer(AsyncWebsocketConsumer):
             raise Http404("no page at this address")
         page = page_at(address, user)
         rights = rights_of({user.pk}).get(user.pk)
+        # The guard compares with ``rights``, so it would miss a revocation since the session was checked.
+        if rights is None or not user.has_current_credentials():
+            raise PermissionDenied
         return page, Ticket(user.pk, self.scope["session"].session_key or "", rights, self._revoke)
 
     # The hub and the guard call these in their own threads.

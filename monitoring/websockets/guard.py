@@ -43,7 +43,7 @@ class Ticket:
 
 def rights_of(users: set[int]) -> dict[int, Hashable]:
     """For each active user what their permissions come from; a change of any of it closes their sockets."""
-    people = get_user_model().objects.filter(pk__in=users, is_active=True)
+    people = get_user_model().objects.with_grant().filter(pk__in=users, is_active=True)
     found = people.prefetch_related("user_permissions", "groups__permissions", "groups__limit")
     return {
         person.pk: (
@@ -55,6 +55,7 @@ def rights_of(users: set[int]) -> dict[int, Hashable]:
             ),
         )
         for person in found
+        if person.is_confirmed
     }
 
 

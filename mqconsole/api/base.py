@@ -7,13 +7,11 @@ No session and no cookie counts here, so there is nothing for a foreign page to 
 from __future__ import annotations
 
 import json
-import time
 from datetime import timedelta
 from typing import Any, ClassVar, Final
 
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required
-from django.core.cache import cache
 from django.core.exceptions import PermissionDenied
 from django.core.serializers.json import DjangoJSONEncoder
 from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
@@ -29,14 +27,15 @@ from brokers.shared.authorization import (
     AccessDenied,
 )
 from brokers.views.base import authorized_cluster, page_requirements
-from mqconsole.people.address import client_address
+from mqconsole.people.address import client_address, network_of
 from mqconsole.people.models import ApiToken
+from mqconsole.people.revalidation import revalidate
 from mqconsole.people.second_factor import is_missing
+from mqconsole.people.throttle import MINUTE_S, count_this_minute
 from mqconsole.people.tokens import RIGHTS
 
 LARGEST: Final = 256 * 1024
 """Bytes of a request's body."""
-MINUTE: Final = 60
 SCOPES: Final = (ApiToken.Scope.METRICS, ApiToken.Scope.READ, ApiToken.Scope.OPERATE, ApiToken.Scope.ADMIN)
 """Each includes those before it."""
 
@@ -68,9 +67,10 @@ class ApiView(View):
     @override("en")  # programs read it, whatever language they may ask for
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
-            self.token = authenticate(request)
+            scope = self.scopes["POST" if request.method == "POST" else "GET"]
+            self.token = authenticate(request, scope)
             request.api_token = self.token  # type: ignore[attr-defined]  # for the audit
-            self.need(self.scopes["POST" if request.method == "POST" else "GET"])
+            self.need(scope)
             return super().dispatch(request, *args, **kwargs)
         except ApiError as error:
             return _error(error)
@@ -144,23 +144,38 @@ def need(token: ApiToken, scope: ApiToken.Scope) -> None:
     """Raises ``ApiError`` unless both ``token`` and its owner may do so much."""
     if SCOPES.index(ApiToken.Scope(token.scope)) < SCOPES.index(scope):
         raise ApiError(403, "scope", f"this needs a token of the scope {scope}; yours has {token.scope}")
+    _check_owner(token, scope)
+
+
+def _check_owner(token: ApiToken, scope: ApiToken.Scope) -> None:
     if not token.owner.has_perm(RIGHTS[scope]):
         raise ApiError(403, "owner", "the token's owner may not do this (any more)")
 
 
-def authenticate(request: HttpRequest) -> ApiToken:
-    """The token that the request brings. Raises ``ApiError``: 401 for none that is good, 429 for too many."""
+def authenticate(request: HttpRequest, scope: ApiToken.Scope = ApiToken.Scope.METRICS) -> ApiToken:
+    """Return the request's token.
+
+    Raise ``ApiError``: 429 for too many requests, and 401 for a token that is not valid. Since 401 tells a client
+    to get a new token, it is 403 instead if the owner has lost the permission for ``scope`` as well.
+    """
     address = client_address(request)
     scheme, _, key = request.headers.get("Authorization", "").partition(" ")
     if scheme.lower() != "bearer" or not key.startswith(ApiToken.PREFIX):
         raise ApiError(401, "token", "send a token, as in Authorization: Bearer mqc_...")
-    if _count(f"api-bad:{address}", add=0) > settings.MQ_API_FAILURES:
-        raise ApiError(429, "rate", "too many tokens from here that were not good; wait a minute")
-    token = ApiToken.objects.select_related("owner").filter(digest=ApiToken.hash(key.strip())).first()
-    if token is None or token.state != "valid" or not token.owner.is_active or is_missing(token.owner):
-        _count(f"api-bad:{address}")
-        raise ApiError(401, "token", "this token is not known, expired or revoked")
-    if _count(f"api:{token.pk}") > settings.MQ_API_RATE:
+    tokens = ApiToken.objects.select_related("owner__provider_grant").defer("owner__provider_grant__tokens")
+    token = tokens.filter(digest=ApiToken.hash(key.strip())).first()
+    if token is None or not _is_usable(token):
+        # Keys cannot be guessed, so failures never block a valid token from the same address.
+        if count_this_minute(f"api-bad:{network_of(address)}") > settings.MQ_API_FAILURES:
+            raise ApiError(429, "rate", "too many tokens from here that were not good; wait a minute")
+        if token is not None and token.owner.is_active:
+            _check_owner(token, scope)
+        raise ApiError(
+            401,
+            "token",
+            "this token is unknown, expired or revoked, or its owner must sign in to the console again",
+        )
+    if count_this_minute(f"api:{token.pk}") > settings.MQ_API_RATE:
         raise ApiError(429, "rate", f"a token may ask {settings.MQ_API_RATE} times a minute; wait a little")
     now = timezone.now()
     if (
@@ -172,14 +187,14 @@ def authenticate(request: HttpRequest) -> ApiToken:
     return token
 
 
-def _count(name: str, add: int = 1) -> int:
-    """How often ``name`` was counted in this minute, all web processes together where the cache is Redis."""
-    key = f"{name}:{int(time.time()) // MINUTE}"
-    cache.add(key, 0, 2 * MINUTE)
-    try:
-        return int(cache.incr(key, add))
-    except ValueError:
-        return add  # it ran out between the two
+def _is_usable(token: ApiToken) -> bool:
+    owner = token.owner
+    if token.state != "valid" or not owner.is_active:
+        return False
+    # A token outlives its session, so a check that was made for that session does not count for its first use.
+    is_confirmed = revalidate(owner, not_before=timezone.now() if token.last_used is None else None)
+    # After the revalidation, which may have added a role that requires a second factor.
+    return is_confirmed and not is_missing(owner)
 
 
 def _error(error: ApiError) -> JsonResponse:
@@ -187,5 +202,5 @@ def _error(error: ApiError) -> JsonResponse:
     if error.status == 401:
         response["WWW-Authenticate"] = 'Bearer realm="mqconsole"'
     if error.status == 429:
-        response["Retry-After"] = str(MINUTE)
+        response["Retry-After"] = str(MINUTE_S)
     return response

@@ -6,10 +6,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from allauth.mfa import signals as mfa
-from axes.signals import user_locked_out
 from django.contrib.auth import get_user_model
 from django.contrib.auth.models import Group
-from django.contrib.auth.signals import user_logged_in, user_logged_out, user_login_failed
+from django.contrib.auth.signals import user_logged_in, user_logged_out
 from django.db.models.signals import m2m_changed, post_delete, post_init, post_save
 from django.http import HttpRequest
 
@@ -22,6 +21,7 @@ from mqconsole.audit.models import Event
 from mqconsole.people.address import client_address
 from mqconsole.people.models import ApiToken
 from mqconsole.people.stepup import proof_given
+from mqconsole.people.throttle import MAX_AUDITED_FAILURES, attempt_failed, failures_suppressed
 
 WATCHED: Final = ("username", "first_name", "last_name", "email", "is_active", "is_superuser")
 """Fields of a person whose old and new values are written down; of passwords only that they changed."""
@@ -35,8 +35,8 @@ def connect() -> None:
     acted.connect(_acted, dispatch_uid="audit.acted")
     user_logged_in.connect(_signed_in, dispatch_uid="audit.in")
     user_logged_out.connect(_signed_out, dispatch_uid="audit.out")
-    user_login_failed.connect(_refused, dispatch_uid="audit.failed")
-    user_locked_out.connect(_locked, dispatch_uid="audit.locked")
+    attempt_failed.connect(_attempt_failed, dispatch_uid="audit.failed")
+    failures_suppressed.connect(_failures_suppressed, dispatch_uid="audit.suppressed")
     proof_given.connect(_proven, dispatch_uid="audit.proof")
     post_init.connect(_remember, sender=user, dispatch_uid="audit.remember")
     for model in (user, Group, RoleLimit, ApiToken, Cluster):
@@ -100,17 +100,16 @@ def _signed_out(sender: object, request: HttpRequest, user: Any, **kwargs: Any) 
         append("people.signed-out", user.get_username(), by=_of(request, user.get_username()))
 
 
-def _refused(
-    sender: object, credentials: dict[str, Any], request: HttpRequest | None = None, **kwargs: Any
+def _attempt_failed(
+    sender: object, request: HttpRequest | None, username: str, is_locked: bool, **kwargs: Any
 ) -> None:
-    """Attempts that are refused unseen are not written down one by one: whoever guesses can't fill the audit."""
-    if getattr(request, "axes_locked_out", False):
-        return
-    append("people.sign-in-failed", str(credentials.get("username", ""))[:150], by=_of(request, ""))
+    append("people.sign-in-failed", username[:150], by=_of(request, ""))
+    if is_locked:
+        append("people.locked-out", username[:150], by=_of(request, ""))
 
 
-def _locked(sender: object, request: HttpRequest, username: str | None = None, **kwargs: Any) -> None:
-    append("people.locked-out", str(username or "")[:150], by=_of(request, ""))
+def _failures_suppressed(sender: object, **kwargs: Any) -> None:
+    append("people.sign-in-flood", by=Actor(), details={"failures": f"more than {MAX_AUDITED_FAILURES}"})
 
 
 def _proven(sender: object, request: HttpRequest, **kwargs: Any) -> None:

@@ -57,7 +57,9 @@ def preferences(request: HttpRequest) -> HttpResponse:
 def _choose_zone(request: HttpRequest, response: HttpResponse, name: str) -> None:
     zone = zone_spelled(name)
     if zone is None:
-        messages.warning(request, _("There is no time zone %s. Choose one of the list.") % name)
+        # Unread messages overflow into the session, which would let anonymous requests create sessions.
+        if request.user.is_authenticated:
+            messages.warning(request, _("There is no time zone %s. Choose one of the list.") % name)
         return
     _keep(response, ZONE_COOKIE, quote(zone, safe=""))  # as the page's script writes it
     _keep(response, "clock", "zone")

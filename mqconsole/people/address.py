@@ -5,11 +5,13 @@ from __future__ import annotations
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
 from ipaddress import IPv4Network as V4
+from typing import Final
 
 from django.conf import settings
 from django.http import HttpRequest
 
 Network = V4 | IPv6Network
+IPV6_PREFIX_BITS: Final = 64
 
 
 @lru_cache(maxsize=4)
@@ -34,6 +36,24 @@ def client_address(request: HttpRequest) -> str:
         address = str(before)
     parsed = _parse(address)
     return "" if parsed is None else str(parsed)
+
+
+def client_network(request: HttpRequest) -> str:
+    """Return the key under which the sender of ``request`` is counted. See ``network_of``."""
+    return network_of(client_address(request))
+
+
+def network_of(address: str) -> str:
+    """Return an IPv4 address as it is, and the /64 of an IPv6 address: one host can use all addresses in it."""
+    parsed = _parse(address)
+    if isinstance(parsed, IPv6Address):
+        return str(IPv6Network((int(parsed), IPV6_PREFIX_BITS), strict=False))
+    return "" if parsed is None else str(parsed)
+
+
+def is_trusted_proxy(address: str) -> bool:
+    """Return whether ``address`` is in ``MQ_TRUSTED_PROXIES``, or is empty as that of a Unix socket."""
+    return _within(address, networks(tuple(settings.MQ_TRUSTED_PROXIES)))
 
 
 def _within(address: str, trusted: tuple[Network, ...]) -> bool:

@@ -54,6 +54,15 @@ class PersonAdmin(UserAdmin):
         fields = tuple(super().get_readonly_fields(request, obj))
         return fields if request.user.is_superuser else fields + _FOR_SUPERUSERS
 
+    def formfield_for_manytomany(self, db_field: Any, request: HttpRequest, **kwargs: Any) -> Any:
+        if db_field.name == "groups":
+            kwargs["queryset"] = accounts.grantable_roles(request.user)
+        return super().formfield_for_manytomany(db_field, request, **kwargs)
+
+    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
+        """Reject filters that would reveal the session word one character at a time."""
+        return not lookup.startswith("session_word") and super().lookup_allowed(lookup, value, request)
+
     def has_change_permission(self, request: HttpRequest, obj: User | None = None) -> bool:
         return super().has_change_permission(request, obj) and accounts.may_touch(request.user, obj)
 
@@ -81,14 +90,12 @@ class PersonAdmin(UserAdmin):
         """Let people in again."""
         self._set_active(request, people, active=True)
 
-    @admin.action(
-        description=lazy("Sign out everywhere: sessions and open pages end"), permissions=["change"]
-    )
+    @admin.action(description=lazy("Sign out everywhere and revoke API tokens"), permissions=["change"])
     def end_sessions(self, request: HttpRequest, people: QuerySet[User]) -> None:
         """End all sessions of people, one's own included if chosen."""
         chosen = self._touchable(request, people)
         for person in chosen:
-            person.end_sessions()
+            person.revoke_credentials("signed out everywhere")
             self.log_change(request, person, "Signed out everywhere.")
         messages.success(request, _("%(count)d people were signed out.") % {"count": len(chosen)})
 
@@ -118,7 +125,7 @@ class PersonAdmin(UserAdmin):
 
     @staticmethod
     def _touchable(request: HttpRequest, people: QuerySet[User]) -> list[User]:
-        return list(people if request.user.is_superuser else people.filter(is_superuser=False))
+        return [person for person in people if accounts.may_touch(request.user, person)]
 
     def _set_active(self, request: HttpRequest, people: QuerySet[User], *, active: bool) -> None:
         changed = self._touchable(request, people.filter(is_active=not active))
@@ -141,6 +148,22 @@ class RoleAdmin(admin.ModelAdmin):
     list_display = ("name", "people")
     search_fields = ("name",)
     filter_horizontal = ("permissions",)
+
+    def formfield_for_manytomany(self, db_field: Any, request: HttpRequest, **kwargs: Any) -> Any:
+        kwargs["queryset"] = (
+            accounts.delegable_permissions(request.user).select_related("content_type").distinct()
+        )
+        return super().formfield_for_manytomany(db_field, request, **kwargs)
+
+    def has_change_permission(self, request: HttpRequest, obj: Group | None = None) -> bool:
+        return super().has_change_permission(request, obj) and self._is_grantable(request, obj)
+
+    def has_delete_permission(self, request: HttpRequest, obj: Group | None = None) -> bool:
+        return super().has_delete_permission(request, obj) and self._is_grantable(request, obj)
+
+    @staticmethod
+    def _is_grantable(request: HttpRequest, role: Group | None) -> bool:
+        return role is None or accounts.grantable_roles(request.user).contains(role)
 
     @admin.display(description="people")
     def people(self, group: Group) -> int:

@@ -60,6 +60,10 @@ class ConsoleAdminSite(AdminSite):
 
         return super().admin_view(cast(AnyView, guarded), cacheable)
 
+    def password_change(self, request: HttpRequest, extra_context: Any = None) -> Any:
+        """Use the console's form, which limits guesses at the old password."""
+        return HttpResponseRedirect(reverse("password-change"))
+
     def login(
         self, request: HttpRequest, extra_context: dict[str, object] | None = None
     ) -> HttpResponse | HttpResponseRedirect:
@@ -70,7 +74,6 @@ class ConsoleAdminSite(AdminSite):
 
 
 _NOT_SENT_AGAIN: Final = (
-    "password_change",
     "people_user_add",
     "auth_user_password_change",
     "brokers_cluster_add",

@@ -1,5 +1,7 @@
 """The people who use the console, and what each may do."""
 
+from typing import Any
+
 from django.apps import AppConfig
 from django.contrib.auth.signals import user_logged_in
 from django.db.models.signals import post_migrate
@@ -23,8 +25,10 @@ class PeopleConfig(AppConfig):
         user_logged_in.connect(_signed_in, dispatch_uid="people.signed_in")
 
 
-def _signed_in(sender: object, request: HttpRequest, **kwargs: object) -> None:
+def _signed_in(sender: object, request: HttpRequest, user: Any, **kwargs: object) -> None:
     from mqconsole.people.single_sign_on import SIGNED_IN_AT
     from mqconsole.people.stepup import prove
+    from mqconsole.people.throttle import trust_client
 
+    trust_client(request, user)
     prove(request, getattr(request, SIGNED_IN_AT, None))

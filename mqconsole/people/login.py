@@ -10,9 +10,10 @@ from allauth.account.internal.flows.reauthentication import reauthenticate_by_pa
 from allauth.account.models import Login
 from django.conf import settings
 from django.contrib import messages
-from django.contrib.auth.forms import AuthenticationForm
+from django.contrib.auth.forms import AuthenticationForm, PasswordChangeForm
 from django.contrib.auth.middleware import LoginRequiredMiddleware
 from django.contrib.auth.views import LoginView, PasswordChangeView, PasswordResetConfirmView
+from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.csrf import get_token
@@ -22,7 +23,7 @@ from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.translation import gettext as _
 from django.views import View
 
-from mqconsole.people import stepup
+from mqconsole.people import stepup, throttle
 from mqconsole.people.accounts import LinkTokens
 
 
@@ -79,15 +80,39 @@ class ConsoleLoginView(LoginView):
         return HttpResponse(status=204, headers={"HX-Trigger": json.dumps(signed_in)})
 
 
+class ThrottledPasswordChangeForm(PasswordChangeForm):
+    """Check the old password as a sign-in does, so that a stolen session cannot be used to guess it."""
+
+    def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._request = request
+
+    def clean_old_password(self) -> str:
+        password: str = self.cleaned_data["old_password"]
+        if not stepup.check_password(self._request, password):
+            raise ValidationError(_("That is not your password, or there were too many attempts."))
+        return password
+
+
 class PasswordView(PasswordChangeView):
-    """One's own password. Asks for the old one; all other sessions end."""
+    """Change the user's own password, which revokes all credentials except this session."""
 
     template_name = "account/password.html"
+    form_class = ThrottledPasswordChangeForm
     success_url = reverse_lazy("mfa_index")
+
+    def get_form_kwargs(self) -> dict[str, Any]:
+        return super().get_form_kwargs() | {"request": self.request}
 
     def form_valid(self, form: Any) -> HttpResponse:
         response = super().form_valid(form)
-        messages.success(self.request, _("Your password is changed. You are signed out everywhere else."))
+        throttle.trust_client(self.request, form.user)
+        messages.success(
+            self.request,
+            _(
+                "Your password is changed. You are signed out everywhere else, and your API tokens are revoked."
+            ),
+        )
         return response
 
 
@@ -97,6 +122,11 @@ class NewPasswordView(PasswordResetConfirmView):
     template_name = "account/reset.html"
     token_generator = LinkTokens()
     success_url = reverse_lazy("login")
+
+    def form_valid(self, form: Any) -> HttpResponse:
+        response = super().form_valid(form)
+        throttle.trust_client(self.request, form.user)
+        return response
 
 
 class ProofView(View):

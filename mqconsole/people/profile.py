@@ -91,9 +91,11 @@ class ProfileView(View):
     def post(self, request: HttpRequest) -> HttpResponse:
         user = person(request)
         if request.POST.get("end") == "others":
-            user.end_sessions()
+            user.revoke_credentials("signed out everywhere else")
             update_session_auth_hash(request, user)
-            messages.success(request, _("You are signed out everywhere but here."))
+            messages.success(
+                request, _("You are signed out everywhere else, and your API tokens are revoked.")
+            )
             return redirect("profile")
         for session, known in sessions_of(user, request.session.session_key):
             if known.word == request.POST.get("end") and not known.here:

@@ -6,16 +6,22 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from allauth.account.adapter import DefaultAccountAdapter
+from allauth.core import context
+from allauth.core.exceptions import ImmediateHttpResponse
 from allauth.mfa.adapter import DefaultMFAAdapter
+from allauth.mfa.base.forms import AuthenticateForm, BaseAuthenticateForm, ReauthenticateForm
 from allauth.mfa.models import Authenticator
 from channels.db import database_sync_to_async
 from django.conf import settings
+from django.core.exceptions import ValidationError
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
 from django.urls import reverse
+from django.utils.translation import gettext as _
 
 from brokers.shared.encrypted_fields import is_sealed, seal, unseal
+from mqconsole.people import throttle
 from mqconsole.people.address import client_address
 from mqconsole.people.models import User
 
@@ -25,6 +31,8 @@ FREE: Final = ("mfa_", "logout", "account_reauthenticate", "healthz", "readyz", 
 FACTORS: Final = (Authenticator.Type.TOTP, Authenticator.Type.WEBAUTHN)
 """What counts as a second factor; recovery codes only stand in for one."""
 FORBIDDEN: Final = 4403
+PENDING_AUTH_HASH: Final = "pending_auth_hash"
+"""The session key for the user's session hash at the time when the first factor was accepted."""
 
 
 class ConsoleAccountAdapter(DefaultAccountAdapter):
@@ -38,6 +46,40 @@ class ConsoleAccountAdapter(DefaultAccountAdapter):
 
     def get_client_ip(self, request: HttpRequest) -> str:
         return client_address(request)
+
+    def pre_login(self, request: HttpRequest, user: User, **kwargs: Any) -> Any:
+        request.session[PENDING_AUTH_HASH] = user.get_session_auth_hash()
+        return super().pre_login(request, user, **kwargs)
+
+    def login(self, request: HttpRequest, user: User) -> None:
+        """Complete a sign-in, unless the user's credentials were revoked while it waited for the second factor."""
+        if request.session.pop(PENDING_AUTH_HASH, None) != user.get_session_auth_hash():
+            raise ImmediateHttpResponse(redirect("login"))
+        super().login(request, user)
+
+
+class ThrottledCodeForm(BaseAuthenticateForm):
+    """Check a one-time code or a recovery code within the limits of ``throttle``."""
+
+    def clean_code(self) -> str:
+        code = throttle.attempt(context.request, self.user.get_username(), self._check_code)
+        if code is None:
+            raise ValidationError(_("The code is incorrect, or there were too many attempts."))
+        return code
+
+    def _check_code(self) -> str | None:
+        try:
+            return str(super().clean_code())
+        except ValidationError:
+            return None
+
+
+class ThrottledAuthenticateForm(ThrottledCodeForm, AuthenticateForm):
+    """The second step of a sign-in."""
+
+
+class ThrottledReauthenticateForm(ThrottledCodeForm, ReauthenticateForm):
+    """Re-authentication before the second factor is changed."""
 
 
 class ConsoleMFAAdapter(DefaultMFAAdapter):

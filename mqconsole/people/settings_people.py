@@ -54,6 +54,10 @@ class PersonForm(forms.ModelForm):
         model = User
         fields = ("username", "first_name", "last_name", "email", "groups", "is_active")
 
+    def __init__(self, editor: Any, data: QueryDict | None = None, *, instance: User | None) -> None:
+        super().__init__(data, instance=instance)
+        self.fields["groups"].queryset = accounts.grantable_roles(editor)  # type: ignore[attr-defined]  # a choice field
+
 
 class PersonView(FormView):
     """One person. POST saves the form, or does what ``act`` names: sign-out, password, factor.
@@ -68,7 +72,7 @@ class PersonView(FormView):
         person = get_object_or_404(User, pk=self.names["pk"]) if "pk" in self.names else None
         if not accounts.may_touch(self.request.user, person):
             raise PermissionDenied
-        return PersonForm(data, instance=person)
+        return PersonForm(self.request.user, data, instance=person)
 
     def context(self, form: PersonForm) -> dict[str, Any]:
         person = form.instance if form.instance.pk else None
@@ -85,8 +89,10 @@ class PersonView(FormView):
         person = form.instance
         match request.POST.get("act") if person.pk else None:
             case "sign-out":
-                person.end_sessions()
-                messages.success(request, _("%s is signed out everywhere.") % person)
+                person.revoke_credentials("signed out everywhere")
+                messages.success(
+                    request, _("%s is signed out everywhere, and their API tokens are revoked.") % person
+                )
             case "password":
                 return self.show(form, link=accounts.reset_password(request, person))
             case "factor":
@@ -100,8 +106,11 @@ class PersonView(FormView):
         if form.instance == self.request.user and not form.cleaned_data["is_active"]:
             form.add_error("is_active", _("You can't lock yourself out."))
             return self.show(form, 409)
-        added, saved = form.instance.pk is None, form.save()
-        if added:
-            link = accounts.reset_password(self.request, saved)
-            return self.show(PersonForm(instance=saved), link=link)
+        is_new = form.instance.pk is None
+        if is_new:
+            form.instance.set_unusable_password()
+        saved = form.save()
+        if is_new:
+            link = accounts.password_link(self.request, saved)
+            return self.show(PersonForm(self.request.user, instance=saved), link=link)
         return self.done(_("%s is saved.") % saved, "settings-people", self.cluster.slug)

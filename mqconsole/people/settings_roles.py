@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from django import forms
 from django.contrib.auth.models import Group
+from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.db.models import Count
 from django.http import HttpRequest, HttpResponse, QueryDict
@@ -19,6 +20,7 @@ from brokers.models import RoleLimit
 from brokers.shared.name_pattern import EVERYTHING
 from brokers.views.base import FormView
 from brokers.views.settings import SettingsPart
+from mqconsole.people import accounts
 from mqconsole.people.roles import ADMIN, HANDLE, MANAGE, OPERATE, READ, SHIPPED, permissions_of
 
 RIGHTS: Final = {
@@ -55,13 +57,22 @@ class RoleForm(forms.Form):
     vhosts = forms.CharField(max_length=300, required=False)
     queues = forms.CharField(max_length=300, required=False)
 
-    def __init__(self, role: Group | None, data: QueryDict | None = None) -> None:
+    def __init__(self, editor: Any, role: Group | None, data: QueryDict | None = None) -> None:
         limit = RoleLimit.objects.filter(role=role).first() if role else None
         initial = {name: getattr(limit, name, EVERYTHING) for name in PATTERNS}
         if role is not None:
             initial |= {"name": role.name, "rights": _rights(role)}
         super().__init__(data, initial=initial)
+        self._editor = editor
         self._role = role
+
+    def clean(self) -> None:
+        """Reject a role that would give more than its editor holds."""
+        wanted = permissions_of() | permissions_of(self.cleaned_data.get("rights", ()))
+        if wanted.exclude(pk__in=accounts.delegable_permissions(self._editor).values("pk")).exists():
+            raise forms.ValidationError(
+                _("You can give a role only permissions that you have for all queues.")
+            )
 
     def clean_name(self) -> str:
         """Unlike any other role's."""
@@ -106,10 +117,15 @@ class RoleView(FormView):
     @cached_property
     def role(self) -> Group | None:
         """None where a new one is to be added."""
-        return get_object_or_404(Group, pk=self.names["pk"]) if "pk" in self.names else None
+        if "pk" not in self.names:
+            return None
+        role = get_object_or_404(Group, pk=self.names["pk"])
+        if not accounts.grantable_roles(self.request.user).contains(role):
+            raise PermissionDenied
+        return role
 
     def form(self, data: QueryDict | None = None) -> RoleForm:
-        return RoleForm(self.role, data)
+        return RoleForm(self.request.user, self.role, data)
 
     def context(self, form: RoleForm) -> dict[str, Any]:
         return {

@@ -3,24 +3,39 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from typing import Any, Final
 
 from allauth.core.exceptions import ImmediateHttpResponse
 from allauth.socialaccount.adapter import DefaultSocialAccountAdapter
 from allauth.socialaccount.models import SocialLogin
-from django.conf import settings
-from django.contrib.auth.models import Group
+from allauth.socialaccount.providers.openid_connect import views
+from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import PermissionDenied
-from django.http import HttpRequest
+from django.db import transaction
+from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
+from django.utils.translation import gettext as _
 
+from mqconsole.people.address import client_network
 from mqconsole.people.models import User
+from mqconsole.people.revalidation import roles_in, store_grant, withdraw_access
+from mqconsole.people.throttle import MINUTE_S, count_this_minute
 
 logger = logging.getLogger(__name__)
 
 SIGNED_IN_AT: Final = "signed_in_at"
 """The attribute of a request that says when the provider last asked for the password, in seconds since 1970."""
+MAX_STARTS_PER_MINUTE: Final = 120
+"""For one network. Each start of a sign-in stores a session and sends a request to the provider."""
+
+
+@login_not_required
+def start_sign_in(request: HttpRequest, provider_id: str) -> Any:
+    """Redirect to the identity provider."""
+    if count_this_minute(f"sso-start:{client_network(request)}") > MAX_STARTS_PER_MINUTE:
+        text = _("There were too many sign-in attempts from your address. Try again in a minute.")
+        return HttpResponse(text, "text/plain; charset=utf-8", 429, headers={"Retry-After": str(MINUTE_S)})
+    return views.login(request, provider_id)
 
 
 class SingleSignOnAdapter(DefaultSocialAccountAdapter):
@@ -33,16 +48,22 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
         if sociallogin.state.get("process") == "connect":
             # A foreign page could have somebody who is signed in here take on another's identity there.
             raise PermissionDenied
-        claims = claims_of(sociallogin)
-        roles = roles_in(claims)
-        if sociallogin.is_existing:
-            # Also where there is none left: sessions and tokens go by them.
+        data = sociallogin.account.extra_data
+        # OpenID Connect Core 1.0, section 5.3.2: otherwise the userinfo response must not be used.
+        if data.get("id_token", {}).get("sub") != data["userinfo"]["sub"]:
+            raise PermissionDenied("the ID token is missing, or its subject differs from that of userinfo")
+        roles = roles_in(claims_of(sociallogin))
+        if sociallogin.is_existing and roles:
             sociallogin.user.groups.set(roles)
+            store_grant(sociallogin.user, sociallogin)
+        elif sociallogin.is_existing and (sociallogin.user.groups.exists() or sociallogin.user.is_confirmed):
+            withdraw_access(sociallogin.user, "the identity provider gives the user no role")
         if not roles:
             raise ImmediateHttpResponse(render(request, "login/no_role.html", status=403))
         # Not matched with accounts that are there: who chooses an address elsewhere would choose an account here.
         sociallogin.email_addresses = []
-        setattr(request, SIGNED_IN_AT, int(claims.get("auth_time") or 0))
+        auth_time = data["id_token"].get("auth_time")
+        setattr(request, SIGNED_IN_AT, int(auth_time) if isinstance(auth_time, int | float) else 0)
 
     def on_authentication_error(
         self,
@@ -55,9 +76,11 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
         """Whoever signs in is only told that it did not work."""
         logger.warning("signing in at %s failed: %s %r", provider, error, exception)
 
+    @transaction.atomic
     def save_user(self, request: HttpRequest, sociallogin: SocialLogin, form: Any = None) -> User:
         user: User = super().save_user(request, sociallogin, form)
         user.groups.set(roles_in(claims_of(sociallogin)))
+        store_grant(user, sociallogin)
         return user
 
 
@@ -65,11 +88,3 @@ def claims_of(sociallogin: SocialLogin) -> dict[str, Any]:
     """What the provider says of somebody, by ID token and user info."""
     data = sociallogin.account.extra_data
     return {**data.get("id_token", {}), **data.get("userinfo", {})}
-
-
-def roles_in(claims: Mapping[str, Any]) -> list[Group]:
-    """The roles that ``MQ_OIDC_ROLES`` gives for the values of the claim ``MQ_OIDC_CLAIM``."""
-    values = claims.get(settings.MQ_OIDC_CLAIM) or []
-    said = {values} if isinstance(values, str) else {str(value) for value in values}
-    wanted = [role for value, role in settings.MQ_OIDC_ROLES.items() if value in said]
-    return list(Group.objects.filter(name__in=wanted))

@@ -7,6 +7,8 @@ from typing import Any
 
 from django import forms
 from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 from django.utils import timezone
@@ -46,8 +48,12 @@ class TokenForm(forms.Form):
         allowed = [scope for scope in ApiToken.Scope if owner.has_perm(RIGHTS[scope])]
         self.fields["scope"].choices = [(scope.value, scope.label) for scope in allowed]  # type: ignore[attr-defined]  # as above
 
+    @transaction.atomic
     def make(self) -> tuple[ApiToken, str]:
         """The token, and its key."""
+        # A request that was authenticated just before a revocation must not leave a working token behind.
+        if not self._owner.has_current_credentials(lock=True):
+            raise PermissionDenied
         data = self.cleaned_data
         expires = timezone.now() + timedelta(days=data["days"])
         return ApiToken.make(self._owner, data["name"], data["scope"], expires, data["clusters"])

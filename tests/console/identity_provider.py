@@ -52,7 +52,7 @@ class Provider:
                 client_name="console",
                 client_uri="http://testserver",
                 redirect_uris=[callback],
-                grant_types=["authorization_code"],
+                grant_types=["authorization_code", "refresh_token"],
                 response_types=["code"],
                 scope=["openid", "profile", "email", "groups"],
                 token_endpoint_auth_method="client_secret_post",
@@ -95,6 +95,14 @@ class Provider:
         code = parse_qs(urlsplit(redirect.headers["Location"]).query)["code"][0]
         form = {**client, "client_secret": self.secret, "grant_type": "authorization_code", "code": code}
         return str(requests.post(f"{self.url}/oauth/token", form, timeout=PATIENCE).json()["access_token"])
+
+    def delete_user(self, name: str) -> None:
+        """Delete the account, as when its owner leaves the organization."""
+        from canaille.app import models
+
+        self._user = None
+        with self._app.app_context():
+            self._backend.delete(self._backend.get(models.User, user_name=name))
 
 
 @contextmanager

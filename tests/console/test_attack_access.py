@@ -32,6 +32,7 @@ from mqconsole.people import stepup
 from mqconsole.people.accounts import LinkTokens
 from mqconsole.people.address import client_address
 from mqconsole.people.models import User
+from mqconsole.people.throttle import NETWORK_LIMIT_FACTOR
 from tests.conftest import SQLITE
 from tests.console.acts import confirm
 from tests.console.fake import FakeCluster
@@ -166,7 +167,7 @@ def shape(answer: Any) -> tuple[int, str]:
 
 
 def test_guessing_is_slowed_down_by_account(person: Callable[[str], User], settings: Any) -> None:
-    settings.AXES_FAILURE_LIMIT = 5
+    settings.MQ_LOGIN_FAILURES = 5
     name = person("viewer").username
     answers = [attempt(name, "wrong", f"192.0.2.{number}") for number in range(8)]
     right = attempt(name, PASSWORD, "198.51.100.1")
@@ -176,9 +177,9 @@ def test_guessing_is_slowed_down_by_account(person: Callable[[str], User], setti
 
 
 def test_guessing_is_slowed_down_by_address(person: Callable[[str], User], settings: Any) -> None:
-    settings.AXES_FAILURE_LIMIT = 5
+    settings.MQ_LOGIN_FAILURES = 5
     name = person("viewer").username
-    for number in range(6):
+    for number in range(5 * NETWORK_LIMIT_FACTOR):
         attempt(f"guess-{number}", "wrong", "192.0.2.9")
     assert attempt(name, PASSWORD, "192.0.2.9").status_code == 200
     assert attempt(name, PASSWORD, "192.0.2.10").status_code == 302
@@ -193,7 +194,7 @@ def test_names_cannot_be_told_apart(person: Callable[[str], User]) -> None:
 
 
 def test_giving_the_password_again_counts_as_well(operator: Client, settings: Any) -> None:
-    settings.AXES_FAILURE_LIMIT = 5
+    settings.MQ_LOGIN_FAILURES = 5
     for _ in range(6):
         operator.post("/account/proof/", {"proof_password": "wrong"})
     assert operator.post("/account/proof/", {"proof_password": PASSWORD}).status_code == 409

@@ -209,7 +209,7 @@ def test_changes_of_people_name_who_made_them(
     anna.save()
     text = "".join(export.json_lines(Event.objects.all()))
     assert "people.rights-given" in text
-    assert Event.objects.order_by("-seq")[0].more == {"password": "changed"}
+    assert Event.objects.filter(kind="people.changed").order_by("-seq")[1].more["password"] == "changed"
     assert anna.password not in text
 
 
