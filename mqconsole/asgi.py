@@ -7,10 +7,11 @@ import django
 from asgiref.sync import sync_to_async
 from channels.auth import AuthMiddlewareStack
 from channels.routing import ProtocolTypeRouter, URLRouter
+from channels.security.websocket import WebsocketDenier
 from django.core.handlers.asgi import ASGIHandler
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
-from django.urls import path
+from django.urls import path, re_path
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
 django.setup(set_prefix=False)  # what follows may import models
@@ -22,6 +23,12 @@ from mqconsole.people.second_factor import SecondFactorOfSockets  # noqa: E402  
 # The server's loop gives the interpreter away with each write to a socket, and gets it back from the thread that
 # renders after this many seconds. With the usual 5 ms, telling two hundred browsers takes a second.
 sys.setswitchinterval(0.0005)
+
+# Daphne imports the application before it starts its server, so the limits apply to every Daphne command line.
+if "daphne.server" in sys.modules:
+    from mqconsole import http_limits
+
+    http_limits.install()
 
 
 class RequestHandler(ASGIHandler):
@@ -38,13 +45,14 @@ class RequestHandler(ASGIHandler):
         return await sync_to_async(self.get_response)(request)
 
 
+# Without the last route, an unknown path would write a traceback to the log.
+_SOCKETS = [path("live/", LiveConsumer.as_asgi()), re_path("", WebsocketDenier.as_asgi())]
+
 application = WatchFromTheStart(
     ProtocolTypeRouter(
         {
             "http": RequestHandler(),
-            "websocket": SameOrigin(
-                AuthMiddlewareStack(SecondFactorOfSockets(URLRouter([path("live/", LiveConsumer.as_asgi())])))
-            ),
+            "websocket": SameOrigin(AuthMiddlewareStack(SecondFactorOfSockets(URLRouter(_SOCKETS)))),
         }
     )
 )

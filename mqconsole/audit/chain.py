@@ -26,6 +26,7 @@ from brokers.models import Operation
 from brokers.shared.trace_context import request_id
 from mqconsole.audit.context import Actor, actor
 from mqconsole.audit.models import Event, Head
+from mqconsole.telemetry.logs import escape
 
 logger = logging.getLogger(__name__)
 FILE: Final = "audit-head.jsonl"
@@ -123,11 +124,11 @@ def append(
             seq=head.seq + 1,
             at=timezone.now(),
             kind=kind,
-            actor=plain(who.name, 150),
-            token=plain(who.token, 100),
-            address=plain(who.address, 45),
+            actor=escape(who.name, 150),
+            token=escape(who.token, 100),
+            address=escape(who.address, 45),
             cluster=cluster,
-            subject=plain(subject, 700),
+            subject=escape(subject, 700),
             operation=operation,
             details=json.dumps(told, sort_keys=True, default=str),
             previous=head.digest,
@@ -137,12 +138,6 @@ def append(
         head.seq, head.digest = event.seq, event.digest
         head.save()
     return event
-
-
-def plain(text: str, most: int) -> str:
-    """``text`` with what isn't printable written out, as in \\x1b: names can't forge lines or colours."""
-    shown = "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text[:most])
-    return shown[:most]
 
 
 def look() -> Verification:

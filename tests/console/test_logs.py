@@ -88,7 +88,7 @@ def test_request_and_operation_are_named(logged: Callable[[logging.Formatter], L
 def test_lines_for_people_cannot_be_faked(logged: Callable[[logging.Formatter], Lines]) -> None:
     lines = logged(LineFormatter("{levelname}: {message}", style="{"))
     logger.warning("a\r\nCRITICAL: \x1b[31mb\tc")
-    assert lines.all == ["WARNING: a\\r\\nCRITICAL: \\x1b[31mb\tc"]
+    assert lines.all == ["WARNING: a\\r\\nCRITICAL: \\x1b[31mb\\tc"]
 
 
 def test_each_answer_has_a_number(row: Cluster) -> None:
@@ -129,3 +129,16 @@ def test_the_audit_names_the_request(row: Cluster, operator: Client) -> None:
     operator.post(url, {"target": "node2", "seen": seen}, headers={"X-Request-ID": number})
     found = [event for event in Event.objects.all() if event.more.get("request") == number]
     assert {event.kind for event in found} >= {"operation.confirmed", "operation.done"}
+
+
+@pytest.mark.parametrize(
+    "formatter", [JsonFormatter(), LineFormatter("{message}", style="{")], ids=["json", "line"]
+)
+def test_messages_and_tracebacks_are_escaped_and_bounded(formatter: logging.Formatter) -> None:
+    hostile = "a\nFORGED\x1b[31m\x9b\u2028\u202e" + "x" * 100_000
+    error = ValueError(hostile)
+    record = logging.LogRecord("test", logging.ERROR, "", 0, "%s", (hostile,), (ValueError, error, None))
+    logging.Formatter().format(record)  # another handler has cached the traceback
+    first, *rest = formatter.format(record).split("\n")
+    assert all(line.startswith("  ") for line in rest)
+    assert all(line.isprintable() and len(line) < 50_000 for line in (first, *rest))

@@ -265,6 +265,20 @@ def test_signing_in_through_the_proxy(production: Production) -> None:
     production.manage("audit", "verify")
 
 
+def test_only_signed_in_users_upload_through_the_proxy(production: Production) -> None:
+    browser = Browser(production)
+    browser.sign_in()
+    path, form = "/clusters/local/backups/definitions/file/", {"padding": "x" * (1 << 20)}
+    assert browser.ask("POST", path, form)[0] == 403  # it has reached Django, which misses the CSRF token
+    for target in (path, "/login/"):
+        connection = HTTPSConnection(
+            "localhost", production.https, timeout=PATIENCE, context=production.trust
+        )
+        connection.request("POST", target, headers={"Content-Length": str(1 << 20)})
+        assert connection.getresponse().status == 413
+        connection.close()
+
+
 def test_plain_http_leads_to_https(production: Production) -> None:
     with socket.create_connection(("127.0.0.1", production._http), 10) as plain:
         plain.sendall(b"GET /x HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")

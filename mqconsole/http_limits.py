@@ -1,0 +1,247 @@
+"""Limits on connections and requests, enforced in the web server (docs/sign-in.md).
+
+Daphne stores a request's whole body before it calls the application, so middleware would run too late. Daphne has
+no setting for these limits, and no hook other than its HTTP factory, which ``install`` replaces.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final
+
+import daphne.server
+from daphne.http_protocol import HTTPFactory, WebRequest
+from django.conf import settings
+from django.contrib.auth import get_user
+from django.db import connections
+from django.http import HttpRequest
+from twisted.internet.threads import deferToThread
+from twisted.protocols.policies import ProtocolWrapper
+
+from brokers.backups.definitions_file import MOST as MAX_DEFINITIONS_BYTES
+from mqconsole.people.address import is_trusted_proxy, network_of
+from mqconsole.people.roles import MANAGE, SEE
+from mqconsole.people.sessions import SessionStore
+from mqconsole.telemetry.logs import escape
+
+logger = logging.getLogger(__name__)
+
+MAX_ANONYMOUS_BODY_BYTES: Final = 512 << 10
+"""Above the limit of the API, whose requests have no session."""
+MAX_USER_BODY_BYTES: Final = 16 << 20
+"""Enough for an edited dead letter."""
+MAX_ADMIN_BODY_BYTES: Final = MAX_DEFINITIONS_BYTES + (1 << 20)
+MAX_READ_AHEAD_BYTES: Final = 256 << 10
+"""Data that may still arrive after reading was paused to look up the session."""
+MAX_WEBSOCKET_MESSAGE_BYTES: Final = 4096
+"""Pages send only one-byte acknowledgements."""
+REQUEST_TIMEOUT_S: Final = 20
+"""The time to send a whole request. Twisted's own timeout starts again with every byte."""
+UPLOAD_TIMEOUT_S: Final = 600
+"""The same for a signed-in user's large request."""
+WARNING_INTERVAL_S: Final = 60
+
+
+def install() -> None:
+    """Apply the limits to a Daphne server that has not started yet."""
+    daphne.server.HTTPFactory = LimitedFactory
+
+
+def max_body_bytes(session_key: str) -> int:
+    """Return the limit for a request with this session cookie. Runs in a thread of its own."""
+    request = HttpRequest()
+    request.session = SessionStore(session_key)
+    try:
+        user = get_user(request)
+        if user.has_perm(MANAGE):
+            return MAX_ADMIN_BODY_BYTES
+        return MAX_USER_BODY_BYTES if user.has_perm(SEE) else MAX_ANONYMOUS_BODY_BYTES
+    finally:
+        connections.close_all()
+
+
+class LimitedConnection(ProtocolWrapper):
+    """One connection, also after an upgrade to a websocket. It is aborted if a request arrives too slowly."""
+
+    def __init__(self, factory: LimitedFactory, protocol: Any, network: str | None) -> None:
+        super().__init__(factory, protocol)
+        self.network = network
+        self.is_responding = False
+        self.is_rejected = False
+        self._deadline: Any = None
+
+    def makeConnection(self, transport: Any) -> None:
+        super().makeConnection(transport)
+        self.expect_request()
+
+    def dataReceived(self, data: bytes) -> None:
+        if not self.is_rejected:
+            self.expect_request()
+            super().dataReceived(data)
+
+    def connectionLost(self, reason: Any = None) -> None:
+        self.set_deadline(None)
+        super().connectionLost(reason)
+
+    def expect_request(self) -> None:
+        """Start the request timeout, unless it is running or the server is responding."""
+        if self._deadline is None and not self.is_responding:
+            self.set_deadline(REQUEST_TIMEOUT_S)
+
+    def set_deadline(self, seconds: float | None) -> None:
+        """Abort the connection after ``seconds``. None cancels the deadline."""
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.cancel()
+        call_later = self.factory.reactor.callLater
+        self._deadline = None if seconds is None else call_later(seconds, self.abortConnection)
+
+
+class LimitedRequest(WebRequest):
+    """A request whose body may be large only if its session belongs to a user with a role."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        # Django parses forms. Twisted would parse them too, in the event loop and without limits.
+        super().__init__(*args, **kwargs, parsePOSTFormSubmission=False)
+        self._connection: LimitedConnection = self.transport
+        self._connection.expect_request()
+        self._declared_bytes = 0
+        self._received_bytes = 0
+        self._max_bytes: int | None = None
+        self._is_looking_up = False
+        self._postponed: tuple[bytes, bytes, bytes] | None = None
+
+    def gotLength(self, length: int | None) -> None:
+        super().gotLength(length)
+        # Meant for proxies, but Daphne accepts it from any client and puts it before every URL of the page.
+        self.requestHeaders.removeHeader(b"Daphne-Root-Path")
+        self._declared_bytes = length or 0
+        self._check_size()
+
+    def handleContentChunk(self, data: bytes) -> None:
+        self._received_bytes += len(data)
+        self._check_size()
+        if not self._connection.is_rejected:
+            super().handleContentChunk(data)
+
+    def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
+        if self._connection.is_rejected:
+            return
+        if self._is_looking_up:
+            self._postponed = command, path, version
+            return
+        self._connection.is_responding = True
+        self._connection.set_deadline(None)
+        super().requestReceived(command, path, version)
+
+    def finish(self) -> None:
+        # Before the call, which may start on a pipelined request.
+        self._connection.is_responding = False
+        super().finish()
+
+    def _check_size(self) -> None:
+        size = max(self._declared_bytes, self._received_bytes)
+        if size <= MAX_ANONYMOUS_BODY_BYTES or self._connection.is_rejected:
+            return
+        if self._max_bytes is not None:
+            if size > self._max_bytes:
+                self._reject(self._max_bytes)
+        elif not self._is_looking_up:
+            self._look_up_limit()
+        elif self._received_bytes > MAX_ANONYMOUS_BODY_BYTES + MAX_READ_AHEAD_BYTES:
+            self._reject(MAX_ANONYMOUS_BODY_BYTES)
+
+    def _look_up_limit(self) -> None:
+        session_key = self.getCookie(settings.SESSION_COOKIE_NAME.encode())
+        if not session_key or not session_key.isalnum():
+            self._reject(MAX_ANONYMOUS_BODY_BYTES)
+            return
+        self._is_looking_up = True
+        self._connection.pauseProducing()
+        lookup = deferToThread(max_body_bytes, session_key.decode("ascii"))
+        lookup.addErrback(self._on_lookup_failed).addCallback(self._on_limit_known)
+
+    @staticmethod
+    def _on_lookup_failed(failure: Any) -> int:
+        logger.error("cannot look up the session of a large request", exc_info=failure.value)
+        return MAX_ANONYMOUS_BODY_BYTES
+
+    def _on_limit_known(self, max_bytes: int) -> None:
+        self._max_bytes, self._is_looking_up = max_bytes, False
+        if self.channel is None:  # the client has disconnected
+            return
+        self._check_size()
+        if self._connection.is_rejected:
+            return
+        self._connection.set_deadline(UPLOAD_TIMEOUT_S)
+        self._connection.resumeProducing()
+        if self._postponed is not None:
+            self.requestReceived(*self._postponed)
+
+    def _reject(self, max_bytes: int) -> None:
+        advice = "Sign in to send more." if max_bytes == MAX_ANONYMOUS_BODY_BYTES else "Send a smaller file."
+        body = f"The request body is larger than {max_bytes:,} bytes. {advice}\n"
+        status = HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        self._connection.is_rejected = True
+        self._connection.write(
+            f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: text/plain\r\n"
+            f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
+        )
+        self.channel.loseConnection()
+
+
+class LimitedFactory(HTTPFactory):
+    """Accept at most ``MQ_HTTP_CONNECTIONS`` connections from one network. A trusted proxy has no limit."""
+
+    def __init__(self, server: Any) -> None:
+        super().__init__(server)
+        self._open: Counter[str] = Counter()
+        self._next_warning = 0.0
+        # Daphne reads these after it has created this factory.
+        server.websocket_max_message_size = server.websocket_max_frame_size = MAX_WEBSOCKET_MESSAGE_BYTES
+        if server.action_logger is not None:
+            server.action_logger = partial(_log_access, server.action_logger)
+
+    def acceptableProtocols(self) -> list[bytes]:
+        """Exclude HTTP/2, where one connection carries many requests at once."""
+        return [b"http/1.1"]
+
+    def buildProtocol(self, addr: Any) -> LimitedConnection | None:
+        host = getattr(addr, "host", "")
+        network = None if is_trusted_proxy(host) else network_of(host)
+        if network is not None and self._open[network] >= settings.MQ_HTTP_CONNECTIONS:
+            self._warn(network)
+            return None
+        protocol = super().buildProtocol(addr)
+        protocol.requestFactory = LimitedRequest
+        return LimitedConnection(self, protocol, network)
+
+    def registerProtocol(self, connection: LimitedConnection) -> None:
+        """Count a new connection (called by ``ProtocolWrapper``)."""
+        if connection.network is not None:
+            self._open[connection.network] += 1
+
+    def unregisterProtocol(self, connection: LimitedConnection) -> None:
+        """Stop counting a closed connection (called by ``ProtocolWrapper``)."""
+        if connection.network is not None:
+            self._open[connection.network] -= 1
+            if not self._open[connection.network]:
+                del self._open[connection.network]
+
+    def _warn(self, network: str) -> None:
+        if (now := self.reactor.seconds()) >= self._next_warning:
+            self._next_warning = now + WARNING_INTERVAL_S
+            logger.warning(
+                "rejecting connections from %s, which has %d open; raise MQ_HTTP_CONNECTIONS, or add the address "
+                "to MQ_TRUSTED_PROXIES if it is a reverse proxy",
+                network,
+                self._open[network],
+            )
+
+
+def _log_access(write: Any, protocol: str, action: str, details: dict[str, Any]) -> None:
+    """Escape an entry of Daphne's access log, which does not use the ``logging`` module."""
+    escaped = {name: escape(value) if isinstance(value, str) else value for name, value in details.items()}
+    write(protocol, action, escaped)
