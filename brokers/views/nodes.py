@@ -17,6 +17,7 @@ from brokers.live import placement
 from brokers.live.page import Context, Page, Part, Rows
 from brokers.live.state import Delta, State
 from brokers.models import Cluster, Operation
+from brokers.operations.base import MANAGE
 from brokers.operations.leaders import AutomaticBalance, Rebalance
 from brokers.operations.maintenance import BringBack, DrainNode, KillNode, RestartNode
 from brokers.operations.membership import AddNode, OneNodeAMachine, RemoveNode, SpreadReplicas
@@ -286,9 +287,9 @@ class InviteView(ClusterView):
     """GET says what the line is for; POST makes one and shows it, this once. Whoever has it is let in, so nothing
     keeps it: the audit has only who made one."""
 
-    permission_required = "brokers.operate_cluster"
+    permission_required = MANAGE
+    """A machine that joins receives the cluster secret, which gives full control of the broker and its users."""
     needs_proof = True
-    """A machine that joins reads and writes all messages."""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         return self._show(request)

@@ -474,11 +474,15 @@ def test_what_the_cluster_cannot_do_is_said(row: Cluster, fake: FakeCluster, ope
 def test_a_machine_is_invited_by_a_line_that_nothing_keeps(
     row: Cluster, fake: FakeCluster, signed_in: Callable[[str], Client]
 ) -> None:
-    client, address = signed_in("operator"), BASE + "nodes/invite/"
+    client, address = signed_in("admin"), BASE + "nodes/invite/"
     page = client.post(address, headers=HTMX).content.decode()
     invitation = fake.node_control().invite()
     assert f"make nodes JOIN={invitation}" in page
     assert invitation not in client.get(address, headers=HTMX).content.decode()
     event = Event.objects.get(kind="machines.invited")
     assert "secret" not in str(event.details)
-    assert signed_in("viewer").post(address).status_code == 403
+
+
+def test_an_operator_cannot_invite_a_machine(operator: Client, fake: FakeCluster) -> None:
+    assert operator.post(BASE + "nodes/invite/").status_code == 403
+    assert "nodes/invite/" not in operator.get(BASE + "nodes/").content.decode()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 from django.core.cache import cache
@@ -58,9 +58,12 @@ def test_a_node_that_is_down_has_a_page(viewer: Client, fake: FakeCluster) -> No
     assert "nodes/invite/" not in html
 
 
-def test_the_page_of_a_node_says_how_its_machine_is_replaced(operator: Client, fake: FakeCluster) -> None:
+def test_the_page_of_a_node_says_how_its_machine_is_replaced(
+    operator: Client, signed_in: Callable[[str], Client], fake: FakeCluster
+) -> None:
     fake.put(node(2, state="down", host="10.0.0.2"))
-    html = text(operator, "nodes/node2/")
+    assert "nodes/invite/" not in text(operator, "nodes/node2/")
+    html = text(signed_in("admin"), "nodes/node2/")
     assert "its machine 10.0.0.2 is out of reach" in html
     assert "nodes/invite/" in html
 
