@@ -127,7 +127,7 @@ class Cluster(models.Model):
 
     def queues(self) -> list[adapters.base.Queue]:
         """The queues within ``reach``, as the cluster tells them now. Raises ``ClusterError``."""
-        return [queue for queue in self.adapter().snapshot().queues if self.reach.has(*queue.key)]
+        return [queue for queue in self.adapter().snapshot().application_queues if self.reach.has(*queue.key)]
 
 
 class OperationQuerySet(models.QuerySet["Operation"]):

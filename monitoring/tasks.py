@@ -7,18 +7,15 @@ import time
 from typing import Final
 
 from celery import shared_task
-from django.conf import settings
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
 from brokers.models import Event
 from brokers.operations import export
 from brokers.operations.retention import kept
-from brokers.supervisor import database_copy
 from monitoring import heartbeats
 from monitoring.alerting import evaluation, period
 from monitoring.models import Alert
-from monitoring.models.series import TABLES
 from monitoring.notify import sender
 
 logger = logging.getLogger(__name__)
@@ -58,14 +55,6 @@ def _come_back(due: float, left: float) -> None:
 def deliver_notifications() -> None:
     """Send what is due."""
     sender.deliver_due()
-
-
-@shared_task
-def keep_database_copy() -> None:
-    """For when this machine is lost."""
-    home = settings.MQ_HOME
-    if database_copy.is_needed(home, str(settings.DATABASES["default"]["NAME"])):
-        database_copy.keep(home, TABLES)
 
 
 @shared_task

@@ -1,11 +1,18 @@
-"""The Celery application. Its broker is, by default, the embedded cluster: all nodes in one URL."""
+"""The Celery application. Its default broker is the reserved virtual host of the embedded cluster."""
 
+import logging
 import os
 import sys
+from typing import Any
 
 from celery import Celery
+from celery.signals import worker_init, worker_ready
+from django.conf import settings
 
+from brokers.supervisor import task_broker
 from monitoring.worker import SignOfLife
+
+logger = logging.getLogger(__name__)
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
 # Django's checks load all pages, which workers and beat have no use for. "mqconsole migrate" has run them before.
@@ -23,9 +30,40 @@ for _name in (
 ):
     os.environ.pop(f"CELERY_{_name}", None)
 
+
+class ConsoleCelery(Celery):
+    """Looks up the embedded cluster for each new connection: it may not exist yet when the settings are loaded."""
+
+    def connection_for_read(self, url: str | None = None, **kwargs: Any) -> Any:
+        return super().connection_for_read(url or self._broker_url(), **kwargs)
+
+    def connection_for_write(self, url: str | None = None, **kwargs: Any) -> Any:
+        return super().connection_for_write(url or self._broker_url(), **kwargs)
+
+    def _broker_url(self) -> str:
+        return self.conf.broker_url or task_broker.broker_url(settings.MQ_HOME)
+
+
+@worker_init.connect
+def _disable_worker_events(sender: Any, **kwargs: Any) -> None:
+    """Disable the messages between workers. Celery has only command-line options for this, and no settings."""
+    sender.options.update(without_gossip=True, without_heartbeat=True, without_mingle=True)
+
+
+@worker_ready.connect
+def _check_broker(**kwargs: Any) -> None:
+    if not app.conf.broker_url:
+        task_broker.remove_legacy_queue(settings.MQ_HOME)
+    elif app.connection_for_read().virtual_host == "/":
+        logger.warning(
+            "MQ_CELERY_BROKER uses the default virtual host, where applications can read and send the console's "
+            "tasks. Use a dedicated virtual host, or unset the variable."
+        )
+
+
 # Celery's Django integration puts the working directory on sys.path, where a user's files would shadow modules.
 _search_path = sys.path.copy()
-app = Celery("mqconsole")
+app = ConsoleCelery("mqconsole")
 sys.path[:] = _search_path
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()

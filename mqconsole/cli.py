@@ -55,6 +55,7 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("backup", "Create, list, verify and schedule backups"),
         Subcommand("archive", "Manage continuous archiving for point-in-time restore"),
         Subcommand("restore", "Restore a backup, or a point in time from an archive"),
+        Subcommand("console_database", "Back up or restore the console's own database", needs_database=False),
     ),
     "Users and security": (
         Subcommand("ensure_admin", "Create the admin user if it does not exist"),
@@ -68,7 +69,6 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("collectstatic", "Copy the static files to MQ_STATIC_ROOT", needs_database=False),
         Subcommand("collect", "Run the metrics collector"),
         Subcommand("watch", "Run the watcher, which sends alerts when Celery is down"),
-        Subcommand("console_database", "Store a copy of the console's database in the cluster"),
         Subcommand("manage", "Run any other Django management command", needs_database=False),
     ),
 }

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
 
+from brokers.supervisor import private_files
 from mqconsole import environment, paths
 
 BASE_DIR = paths.SOURCE_ROOT
@@ -27,7 +28,8 @@ MQ_HTTPS = environment.flag("MQ_HTTPS")
 
 DEBUG = environment.flag("MQ_DEBUG")
 try:
-    MQ_HOME.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # Every process of the console loads the settings before it writes a file, however it was started.
+    private_files.make_home_private(MQ_HOME)
     SECRET_KEY = environment.kept_secret("MQ_SECRET_KEY", MQ_HOME / "secret-key")
 except OSError as error:
     raise ImproperlyConfigured(
@@ -155,6 +157,9 @@ if _database["ENGINE"] == "django.db.backends.sqlite3":
         "timeout": 20,
         "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA busy_timeout=20000;",
     }
+    for _suffix in ("", "-wal", "-shm"):  # DATABASE_URL may place it outside MQ_HOME.
+        if (_file := Path(f"{_database['NAME']}{_suffix}")).is_file():
+            private_files.restrict(_file)
 elif _database["ENGINE"] == "django.db.backends.postgresql":
     # A console whose machine is lost or frozen in a transaction would else keep its locks for two hours, and the
     # others from taking over.
@@ -294,14 +299,17 @@ HAS_UPLOT = paths.UPLOT_DIR.is_dir()
 if HAS_UPLOT:  # where it could not be fetched, charts stay as the server draws them
     STATICFILES_DIRS.append(("uplot", paths.UPLOT_DIR))
 STATIC_ROOT = os.environ.get("MQ_STATIC_ROOT") or None  # for a web server that serves them; see collectstatic
+FILE_UPLOAD_DIRECTORY_PERMISSIONS = 0o755  # Only collectstatic uses it: a web server must read its output.
 WHITENOISE_USE_FINDERS = True  # nothing to collect before the first start
 WHITENOISE_ALLOW_ALL_ORIGINS = False
 
 # --- celery -------------------------------------------------------------------------------------------
 
-CELERY_BROKER_URL = os.environ.get("MQ_CELERY_BROKER") or ";".join(
-    f"amqp://guest:guest@127.0.0.1:{MQ_AMQP_PORT + i}//" for i in range(MQ_NODES)
-)
+CELERY_BROKER_URL = os.environ.get("MQ_CELERY_BROKER") or None  # None: the embedded cluster, see celery.py
+# Remote control lets any client of the virtual host read the worker's settings, including secrets, or stop it.
+CELERY_WORKER_ENABLE_REMOTE_CONTROL = False
+CELERY_WORKER_SEND_TASK_EVENTS = False
+CELERY_TASK_SEND_SENT_EVENT = False
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_ACCEPT_CONTENT = ["json"]
 CELERY_TASK_DEFAULT_QUEUE = "mqconsole"
@@ -342,11 +350,6 @@ CELERY_BEAT_SCHEDULE = {
         "task": "monitoring.tasks.deliver_notifications",
         "schedule": 5.0,
         "options": {"expires": 5.0},
-    },
-    "keep a copy of the database": {
-        "task": "monitoring.tasks.keep_database_copy",
-        "schedule": 600.0,
-        "options": {"expires": 600.0},
     },
     "drop old samples": {"task": "monitoring.tasks.drop_old_samples", "schedule": 3600.0},
 }

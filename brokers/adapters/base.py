@@ -15,6 +15,7 @@ from brokers.engine.control import rows
 from brokers.engine.control.rows import LeaderChange as LeaderChange
 from brokers.engine.control.rows import Node as Node
 from brokers.engine.control.rows import Replica as Replica
+from brokers.engine.core.model.topology import CONSOLE_VHOST as CONSOLE_VHOST
 from brokers.shared.translatable import gettext as _
 
 if TYPE_CHECKING:
@@ -101,6 +102,11 @@ class Queue(rows.Queue):
         return self.vhost, self.name
 
     @property
+    def is_internal(self) -> bool:
+        """Whether the queue is in the console's reserved virtual host, and therefore hidden from lists."""
+        return self.vhost == CONSOLE_VHOST
+
+    @property
     def led(self) -> bool:
         """Whether somebody leads it: without a leader it takes and delivers nothing."""
         return self.leader is not None and self.state == "running"
@@ -152,6 +158,11 @@ class Change:
     answered_by: str | None = None
     lost: str | None = None
 
+    @property
+    def application_queues(self) -> list[Queue]:
+        """``queues`` without the console's own. Operations on nodes and replicas must use ``queues``."""
+        return [queue for queue in self.queues if not queue.is_internal]
+
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
@@ -188,6 +199,9 @@ class Cluster(ABC):
 
     Reasons of a class are ``translatable.gettext_noop``: there is no language yet when it is made."""
 
+    probe_vhost: str = "/"
+    """The virtual host in which drills declare their probe queues."""
+
     def refusals_of(self, queue: Queue) -> Mapping[Capability, str]:
         """``refusals``, and what can't be done to queues of this one's type."""
         return self.refusals
@@ -201,7 +215,9 @@ class Cluster(ABC):
         found = self.snapshot()
         versions = {node.version for node in found.nodes if node.version}
         running = sum(node.running for node in found.nodes)
-        return ConnectionTest(", ".join(sorted(versions)), running, len(found.nodes), len(found.queues))
+        return ConnectionTest(
+            ", ".join(sorted(versions)), running, len(found.nodes), len(found.application_queues)
+        )
 
     @abstractmethod
     def queue(self, vhost: str, name: str) -> Queue:

@@ -17,8 +17,9 @@ from brokers.backups.signed import opened, sealed
 from brokers.backups.store import FILE, Store
 from brokers.shared.translatable import gettext as _
 
-FORMAT: Final = 4
-"""Format 2 added delayed exchanges and ``left_out``, format 3 histories, and format 4 partial backups."""
+FORMAT: Final = 5
+"""Format 2 added delayed exchanges and ``left_out``, format 3 histories, format 4 partial backups, and format 5
+the console's database."""
 FILE_NAME: Final = "manifest.json"
 HOLDS: Final = "manifest"
 MAX_MANIFEST: Final = 256 << 20
@@ -117,6 +118,22 @@ def unavailable_entry(key: SourceKey, messages: int, why: str) -> dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
+class ConsoleDatabase:
+    """The console's SQLite database. Only encrypted backups contain it."""
+
+    parts: tuple[File, ...]
+    key_id: str
+    """Identifies the ``MQ_SECRET_KEY`` that encrypts the secrets in the database."""
+    secret_key: File | None
+    """That key, encrypted with the backup key. None if the key came from the environment."""
+
+    @property
+    def files(self) -> list[File]:
+        """The parts and the secret key."""
+        return [*self.parts, *filter(None, [self.secret_key])]
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
     """What a backup holds. Times in seconds since the epoch."""
 
@@ -132,6 +149,7 @@ class Manifest:
     left_out: tuple[LeftOut, ...] = ()
     partial: bool = False
     """True if any entry of ``left_out`` was unavailable."""
+    console: ConsoleDatabase | None = None
     format: int = field(default=FORMAT)
 
     @property
@@ -152,7 +170,8 @@ class Manifest:
     @property
     def files(self) -> list[File]:
         """All files beside the manifest."""
-        return [self.definitions, *(part for queue in self.queues for part in queue.parts)]
+        console = [] if self.console is None else self.console.files
+        return [self.definitions, *(part for queue in self.queues for part in queue.parts), *console]
 
     @property
     def stored(self) -> int:
@@ -182,7 +201,14 @@ def _parse(content: Mapping[str, Any]) -> Manifest:
     queues = tuple(map(_queue, content["queues"]))
     left_out = tuple(LeftOut(**row) for row in content.get("left_out", ()))
     parsed = {"definitions": _file(content["definitions"]), "queues": queues, "left_out": left_out}
-    return Manifest(**{**content, **parsed})
+    return Manifest(**{**content, **parsed, "console": _console(content.get("console"))})
+
+
+def _console(content: Mapping[str, Any] | None) -> ConsoleDatabase | None:
+    if content is None:
+        return None
+    secret_key = None if content["secret_key"] is None else _file(content["secret_key"])
+    return ConsoleDatabase(tuple(map(_file, content["parts"])), content["key_id"], secret_key)
 
 
 def _queue(content: Mapping[str, Any]) -> SavedQueue:

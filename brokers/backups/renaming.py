@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Self
 
+from brokers.adapters.base import CONSOLE_VHOST
 from brokers.adapters.content import DELAYED, Definitions, SourceKey
 from brokers.backups.errors import BackupError
 from brokers.shared.translatable import gettext
@@ -181,7 +182,7 @@ def _check(kind: str, old: str, new: str) -> None:
             gettext("The new name of %(old)r has to have 1 to %(most)d bytes.")
             % {"old": old, "most": MAX_BYTES}
         )
-    if kind != "vhost" and new.startswith(RESERVED):
+    if new == CONSOLE_VHOST or (kind != "vhost" and new.startswith(RESERVED)):
         raise BackupError(
             gettext("%(new)r can't be a new name: names that begin with amq. are the broker's own.")
             % {"new": new}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from brokers.adapters.base import Queue
 from brokers.adapters.content import DELAYED, DelayedExchange
-from brokers.shared.naming import is_own
 
 Selection = list[list[str]] | None
 """[vhost, name] of queues and [vhost, name, "delayed"] of delayed exchanges. None is for all, [] for none: a backup
@@ -38,7 +37,7 @@ class BackupScope:
 
     def queue(self, queue: Queue) -> bool:
         """Whether a queue does."""
-        return not is_own(queue.name) if self._named is None else queue.key in self._named
+        return not queue.is_internal and (self._named is None or queue.key in self._named)
 
     def delayed(self, exchange: DelayedExchange) -> bool:
         """Whether what waits in a delayed exchange does."""

@@ -20,7 +20,10 @@ from brokers.backups.remote import Remote
 from brokers.shared.translatable import gettext as _
 
 NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,79}")
-FILE: Final = re.compile(r"manifest\.json|definitions\.json\.zst|queues/[0-9]{6}/[0-9]{6}\.mqb\.zst")
+FILE: Final = re.compile(
+    r"manifest\.json|definitions\.json\.zst|queues/[0-9]{6}/[0-9]{6}\.mqb\.zst"
+    r"|console/([0-9]{6}\.sqlite3|secret-key)\.zst"
+)
 
 
 class Store:

@@ -27,10 +27,12 @@ from brokers.adapters.base import (
 from brokers.adapters.content import STALE, Chunk, Content, SourceKey
 from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.shovels import lasting
+from brokers.backups import console_database
 from brokers.backups.cut import cut
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import (
     DEFINITIONS,
+    ConsoleDatabase,
     File,
     LeftOut,
     Manifest,
@@ -81,7 +83,11 @@ class BackupWriter:
             for size, note in self._save_queues(pool, fetcher):
                 done += size
                 yield done, note
-        finish(self._backup, self._backup.cluster.name, self._keys, self._store)
+        console = None
+        if console_database.is_included(self._backup.cluster, selection):
+            progress = done, _("saving the console's database")
+            console = yield from console_database.save(self._store, self._keys, self._backup.name, progress)
+        finish(self._backup, self._backup.cluster.name, self._keys, self._store, console)
 
     def _save_queues(
         self, pool: ThreadPoolExecutor, fetcher: ThreadPoolExecutor
@@ -293,7 +299,9 @@ class BackupWriter:
                 self._content.hold(node, positions)
 
 
-def finish(backup: Backup, cluster_name: str, keys: Keys, store: Store) -> None:
+def finish(
+    backup: Backup, cluster_name: str, keys: Keys, store: Store, console: ConsoleDatabase | None = None
+) -> None:
     """All parts are stored: with a manifest that names them they are a backup."""
     queues = list(backup.queues.all())
     assert backup.cut is not None  # noqa: S101  made before anything was read
@@ -309,6 +317,7 @@ def finish(backup: Backup, cluster_name: str, keys: Keys, store: Store) -> None:
         queues=tuple(_saved(queue, int(backup.cut.timestamp())) for queue in queues),
         left_out=tuple(LeftOut(**row) for row in backup.left_out),
         partial=bool(backup.unavailable),
+        console=console,
     )
     manifest.write(store, keys)
     backup.messages = manifest.messages

@@ -104,6 +104,9 @@ def _survival(state: State) -> Survival:
     placed = {
         nodes: count for nodes, count in state.ranking.count_by("placed", voting_nodes).items() if count
     }
+    single = sum(count for nodes, count in placed.items() if len(nodes) == 1)
+    for nodes in filter(None, map(voting_nodes, state.internal_queues.values())):
+        placed[nodes] = placed.get(nodes, 0) + 1
     groups = [tuple(domains.of), *(nodes for nodes in placed if len(nodes) > 1)]
     return Survival(
         machines=domains.machines,
@@ -113,7 +116,7 @@ def _survival(state: State) -> Survival:
         crowded=not domains.spare_machines(),
         crowded_zone=not domains.spare_zones(),
         at_risk=sum(count for nodes, count in placed.items() if domains.at_risk(nodes)),
-        single=sum(count for nodes, count in placed.items() if len(nodes) == 1),
+        single=single,
     )
 
 
@@ -133,6 +136,9 @@ def _spread(state: State) -> Spread:
         for holder in holders:
             if holder in copies:
                 copies[holder] += count
+    for leader, moves, _holders in map(_home, state.internal_queues.values()):
+        if leader in movable:  # The broker balances these too, so they decide whether a rebalance would help.
+            movable[leader] += moves
     shares = tuple(
         Share(n.name, leads[n.name], movable[n.name], copies[n.name], n.state == "running") for n in nodes
     )

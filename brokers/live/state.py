@@ -12,7 +12,7 @@ from functools import reduce
 from operator import attrgetter
 from typing import Final, NamedTuple, TypeVar, cast
 
-from brokers.adapters.base import Change, Node, Queue, QueueKey
+from brokers.adapters.base import CONSOLE_VHOST, Change, Node, Queue, QueueKey
 from brokers.live.history import RecentSamples, Sample
 from brokers.live.ranking import Ranking
 from brokers.shared.reach import Reach
@@ -40,6 +40,7 @@ class Delta:
     """A sample was taken: charts moved on."""
     feed: bool = False
     """Operations or events were written to the database."""
+    internal_queues: frozenset[QueueKey] = frozenset()
 
     def __or__(self, other: Delta) -> Delta:
         return Delta(
@@ -48,10 +49,16 @@ class Delta:
             self.queues | other.queues,
             self.tick or other.tick,
             self.feed or other.feed,
+            self.internal_queues | other.internal_queues,
         )
 
     def __bool__(self) -> bool:
-        return self.everything or self.tick or self.feed or bool(self.nodes) or bool(self.queues)
+        return (
+            self.everything
+            or self.tick
+            or self.feed
+            or bool(self.nodes or self.queues or self.internal_queues)
+        )
 
 
 def merge(deltas: Iterable[Delta]) -> Delta:
@@ -117,6 +124,8 @@ class State:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.nodes: dict[str, Node] = {}
         self.queues: dict[QueueKey, Queue] = {}
+        self.internal_queues: dict[QueueKey, Queue] = {}
+        """The console's own queues. Pages and totals omit them; health checks include them."""
         self.cluster_name = ""
         self.answered_by: str | None = None
         self.version = 0
@@ -174,6 +183,12 @@ class State:
         self.answered_by = change.answered_by or self.answered_by
         self.cluster_name = change.cluster_name or self.cluster_name
         self.rates = change.rates
+        internal = self._take_internal(change)
+        change = replace(
+            change,
+            queues=change.application_queues,
+            removed_queues=[key for key in change.removed_queues if key not in internal],
+        )
         if change.full:
             return self._replace(change)
         for node in change.nodes:
@@ -193,7 +208,15 @@ class State:
             self._logged += 1
             self._log.append((self._logged, touched))
         nodes = frozenset(node.name for node in change.nodes) | frozenset(change.removed_nodes)
-        return Delta(everything=regained, nodes=nodes, queues=touched)
+        return Delta(everything=regained, nodes=nodes, queues=touched, internal_queues=internal)
+
+    def _take_internal(self, change: Change) -> frozenset[QueueKey]:
+        """Apply ``change`` to ``internal_queues``. Return the keys of those that changed or were removed."""
+        changed = {queue.key: queue for queue in change.queues if queue.is_internal}
+        removed = {key for key in change.removed_queues if key[0] == CONSOLE_VHOST}
+        known = changed if change.full else self.internal_queues | changed
+        self.internal_queues = {key: queue for key, queue in known.items() if key not in removed}
+        return frozenset((*changed, *removed))
 
     def _put(self, key: QueueKey, queue: Queue | None) -> None:
         before = self.queues.get(key)

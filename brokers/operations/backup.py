@@ -13,6 +13,7 @@ from django.utils import timezone
 from brokers import models
 from brokers.adapters.base import Cluster
 from brokers.adapters.content import SourceKey
+from brokers.backups import console_database
 from brokers.backups.adoption import adopt, look_at, moment_of, unknown
 from brokers.backups.archive.extract import chosen, extract
 from brokers.backups.archive.recovery import Archived, Point
@@ -117,6 +118,8 @@ class BackUp(LongKind):
                 "Every file has its SHA-256 in a signed manifest; it is not encrypted (MQ_BACKUP_KEY is not set)."
             )
         )
+        if console_database.is_included(row, selection):
+            lines.append(gettext("The backup includes the console's database."))
         if delayed:
             lines.append(
                 ngettext(

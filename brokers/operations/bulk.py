@@ -147,7 +147,7 @@ def found(cluster: Cluster, keys: Sequence[QueueKey]) -> tuple[list[Queue], list
     """The queues as they are now, and those that are gone. Raises ``NotFound`` for a single one that is."""
     if len(keys) == 1:
         return [cluster.queue(*keys[0])], []
-    there = {queue.key: queue for queue in cluster.snapshot().queues}
+    there = {queue.key: queue for queue in cluster.snapshot().application_queues}
     return [there[key] for key in keys if key in there], [key for key in keys if key not in there]
 
 

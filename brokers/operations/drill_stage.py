@@ -237,8 +237,6 @@ def _touched(snapshot: Change, nodes: Sequence[str], *, killed: bool) -> str:
 
 logger = logging.getLogger(__name__)
 
-VHOST: Final = "/"
-"""Where the probes' queues are made."""
 BASELINE: Final = 1.5
 """Seconds of probes before the fault."""
 AFTERWARDS: Final = 1.5
@@ -308,8 +306,8 @@ def undo(cluster: Cluster, fault: Fault) -> None:
             logger.warning("%s was not resumed: %s", fault.node, error)
     snapshot = _or_none(cluster.snapshot)
     for name in fault.probes:
-        if snapshot is not None and find_queue(snapshot, (VHOST, name)) is not None:
-            _remove(Probes(cluster.connector(fault.node), name))
+        if snapshot is not None and find_queue(snapshot, (cluster.probe_vhost, name)) is not None:
+            _remove(Probes(cluster.connector(fault.node, cluster.probe_vhost), name))
 
 
 def run(
@@ -346,11 +344,11 @@ class _Stage:
         self._replicas = len(before.nodes)
         word = secrets.token_hex(6)
         leaders = [node, *(found.name for found in others[:ELSEWHERE])] if elsewhere else [node]
-        connect = cluster.connector(node)
+        connect = cluster.connector(node, cluster.probe_vhost)
         self._probes = {
             leader: Probes(connect, f"mqconsole.drill.{word}.{i}") for i, leader in enumerate(leaders)
         }
-        self._own = (VHOST, self._probes[node].queue)
+        self._own = (cluster.probe_vhost, self._probes[node].queue)
         self._declared: list[Probes] = []
         self._fault = Fault(node, victim.pid, kind, tuple(p.queue for p in self._probes.values()))
         self._paused = False
@@ -362,7 +360,7 @@ class _Stage:
             probes.declare(EXPIRES, self._replicas if self._replicas > 3 else None)
             self._declared.append(probes)
         for leader, probes in self._probes.items():
-            yield from self._lead(leader, (VHOST, probes.queue))
+            yield from self._lead(leader, (self._cluster.probe_vhost, probes.queue))
         for probes in self._declared:
             probes.start()
         note = _("probing before the fault")

@@ -9,8 +9,6 @@ from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
-from django.conf import settings
-
 from brokers import models
 from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, Refused
 from brokers.adapters.content import Definitions
@@ -58,7 +56,7 @@ from brokers.operations.move_way import (
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import some
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
-from brokers.shared.naming import is_own, queue_name
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, joined, ngettext
 
@@ -363,9 +361,6 @@ def definitions_of(cluster: Cluster, vhost: str, there: Cluster, type_: str) -> 
         "vhosts": [row],
         "users": [row for row in found["users"] if row["name"] in users],
         "parameters": [row for row in within["parameters"] if row["component"] in TAKEN],
-        "exchanges": [
-            row for row in within["exchanges"] if row["name"] != settings.CELERY_TASK_DEFAULT_QUEUE
-        ],
         "queues": [
             {**row, "arguments": there.topology().fitting(types[row["name"]], row["arguments"])}
             for row in within["queues"]
@@ -433,7 +428,7 @@ def rows_of(cursor: Mapping[str, Any]) -> list[tuple[str, int | None, str]]:
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     """Those of a virtual host but for the console's own."""
-    return [queue for queue in cluster.snapshot().queues if queue.vhost == vhost and not is_own(queue.name)]
+    return [queue for queue in cluster.snapshot().application_queues if queue.vhost == vhost]
 
 
 def _vhost_look(

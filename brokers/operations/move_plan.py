@@ -12,7 +12,7 @@ from brokers.adapters.listing import ALL, Query
 from brokers.adapters.shovels import PREFIX, client_name
 from brokers.adapters.topology import RESERVED_PREFIX, Arguments, Binding, Exchange, Kind, Topology
 from brokers.operations.placement import some
-from brokers.shared.naming import is_own, queue_name
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import ngettext
 from brokers.templatetags.mq import duration
@@ -167,7 +167,7 @@ class Users:
 
 def refusal(queue: Queue) -> str:
     """Why a queue can't be moved; empty where it can."""
-    if is_own(queue.name):
+    if queue.is_internal:
         return _("The console itself uses this queue for its tasks.")
     if queue.type == "stream":
         return _(

@@ -36,7 +36,7 @@ from brokers.operations.parameters import KEYS, OBJECT, TEXT, TRUTH, optional, t
 from brokers.operations.placement import candidates_of, example
 from brokers.operations.routing_access import forwards_messages
 from brokers.shared.authorization import Access
-from brokers.shared.naming import is_own, queue_name
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
 from brokers.templatetags.mq import size
@@ -240,8 +240,6 @@ def _warnings(queues: Sequence[Queue]) -> Iterator[str]:
         ) % {"count": f"{consumers:,}"}
     if any(queue.publish_rate > 0 for queue in queues):
         yield _("Messages are being published into it now: they will find no queue, and be lost or returned.")
-    if any(is_own(queue.name) for queue in queues):
-        yield _("The console itself works with one of these queues; it declares it again.")
 
 
 class TransferLeaders(SeveralKind):

@@ -13,7 +13,6 @@ from brokers.operations.base import WRITES_CLUSTER, Job, LongKind, Plan, Step, r
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import example, in_memory_of, memory_warning, some, without_majority
 from brokers.shared.installation import format_upgrade_command
-from brokers.shared.naming import is_own
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
 
@@ -150,7 +149,7 @@ def _warnings(snapshot: Change, machines: Iterable[Machine]) -> Iterator[str]:
     for machine in machines:
         yield from without_majority(snapshot, *machine["nodes"])
         found = [queue for name in machine["nodes"] for queue in in_memory_of(snapshot.queues, name)]
-        held += [queue for queue in found if not is_own(queue.name)]
+        held += [queue for queue in found if not queue.is_internal]
     if held:
         yield memory_warning(held)
 

@@ -51,6 +51,11 @@ def _key(secret: str) -> tuple[str, AESGCM]:
     return hmac.digest(derive("name"), b"id", "sha256").hex()[:8], AESGCM(derive("encryption"))
 
 
+def key_id(secret: str) -> str:
+    """Return a name for the secret key ``secret`` that does not reveal it."""
+    return _key(secret)[0]
+
+
 def seal(text: str, label: str) -> str:
     """Encrypt ``text`` (AES-256-GCM), bound to ``label``, which says where it is kept."""
     name, key = _key(settings.SECRET_KEY)

@@ -7,8 +7,6 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
-from django.conf import settings
-
 _ESCAPED = re.compile(r"~([0-9A-F]{2})")
 _UNSAFE = re.compile(r"[~/\\]")
 _KEPT = str.maketrans({"\0": "\u2400", "\u2400": "\ufdd0"})
@@ -38,12 +36,6 @@ class NameConverter:
 def queue_name(vhost: str, name: str) -> str:
     """How a queue is called where several virtual hosts may be meant: the default one goes unsaid."""
     return name if vhost == "/" else f"{vhost}: {name}"
-
-
-def is_own(queue: str) -> bool:
-    """Whether a queue called so belongs to the console's Celery: its tasks, its remote control, its events."""
-    own = queue == settings.CELERY_TASK_DEFAULT_QUEUE
-    return own or queue.endswith(".celery.pidbox") or queue.startswith("celeryev.")
 
 
 def dom_id(*names: str) -> str:

@@ -18,6 +18,7 @@ from typing import Final, Self
 from brokers.engine.config import ClusterConfig
 from brokers.engine.node import listening
 from brokers.engine.processes import running_nodes
+from brokers.supervisor.private_files import make_home_private
 
 _TRIES: Final = 20
 _PAUSE: Final = 0.05
@@ -45,7 +46,7 @@ class HomeLock:
     def acquire(cls, home: Path, command: str) -> Self:
         """Take the lock of ``home``. Raises HomeError when another has it, or home is not writable."""
         try:
-            home.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_home_private(home, is_recursive=True)
             descriptor = os.open(_lock_path(home), os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise HomeError(

@@ -11,11 +11,10 @@ from typing import Final
 
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.model.authorize import CONSOLE as CONSOLE_USER
 from brokers.engine.node.listening import client_address
-from brokers.supervisor import database_copy
+from brokers.supervisor import console_host
 from brokers.supervisor.child import Program, python
-from brokers.supervisor.database_copy import ConsoleElsewhere
+from brokers.supervisor.console_host import ConsoleElsewhere
 from brokers.supervisor.home import HomeLock, Port, check_ports, cluster_ports, end_leftovers
 from brokers.supervisor.nodes import follow_members, log_dir, start_nodes
 from brokers.supervisor.supervisor import StartFailed, Stopped, Supervisor, last_lines
@@ -25,7 +24,7 @@ ADMIN: Final = "admin"
 CONSOLE: Final = (("web",), ("watcher",), ("worker", "beat", "archiver", "collector"))
 """Its programs, as they are stopped: what takes work in first."""
 LOOK: Final = 10.0
-"""Seconds after which a console looks whether another machine has taken over, or has joined."""
+"""Seconds after which a console looks whether another machine has taken over."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +39,8 @@ class Options:
     http_port: int
     database: str
     tasks_queue: str
+    backup_warning: str = ""
+    """Why the console's database is not backed up."""
     demo: bool = False
     """Start the demo shop once the console is running."""
 
@@ -89,7 +90,6 @@ class _Stack:
             "MQ_NODES": str(len(config.here)),
             "MQ_AMQP_PORT": str(config.here[0].amqp),
             "MQ_HTTP_PORT": str(options.http_port),
-            "MQ_CELERY_BROKER": os.environ.get("MQ_CELERY_BROKER") or _tasks_at(config),
         }
 
     async def start(self) -> bool:
@@ -102,29 +102,20 @@ class _Stack:
         say(f"starting {names}; data and logs are in {self._config.home}")
         await start_nodes(self._supervisor, self._config)
         say("the cluster serves; preparing the console")
-        taken = False
-        if self._is_copied:
+        if self._is_exclusive:
             try:
-                taken = await asyncio.to_thread(
-                    database_copy.take, self._config.home, self._options.tasks_queue
-                )
+                await asyncio.to_thread(console_host.claim, self._config.home, self._options.tasks_queue)
             except ConsoleElsewhere as elsewhere:
                 say(str(elsewhere))
                 return False
             except ControlError as error:
-                raise StartFailed(f"whose the console is can't be found out: {error}") from error
-            if len(self._config.here) < len(self._config.nodes) and not await asyncio.to_thread(
-                os.path.exists, self._options.database
-            ):
-                say("the cluster keeps no copy of a console's database: this console begins empty")
+                raise StartFailed(f"cannot determine which machine runs the console: {error}") from error
+        console_host.cancel_takeover(self._config.home)
         await self._supervisor.run_once(self._manage("migrate", "--no-input", "--verbosity", "0"))
-        if taken:
-            say("the console goes on from the copy of its database that the cluster kept")
-            await self._supervisor.run_once(self._manage("console_database", "taken"))
         created = "created" in await self._supervisor.run_once(self._manage("ensure_admin"))
         await self._start_console()
-        if self._is_copied:
-            await self._keep_copy()
+        if self._options.backup_warning:
+            say(self._options.backup_warning)
         has_demo = self._options.demo and await self._start_demo()
         self._supervisor.tell(self._banner(created, has_demo))
         return True
@@ -139,23 +130,16 @@ class _Stack:
             return False
         return True
 
-    async def _keep_copy(self) -> None:
-        try:
-            await self._supervisor.run_once(self._manage("console_database", "keep"))
-        except StartFailed as failure:  # it is tried again every ten minutes
-            self._supervisor.say(str(failure))
-
     @property
-    def _is_copied(self) -> bool:
-        return database_copy.is_needed(self._config.home, self._options.database)
+    def _is_exclusive(self) -> bool:
+        return console_host.is_exclusive(self._config.home, self._options.database)
 
     async def give_way(self) -> None:
         """End this machine's console once another one has it: this one was cut off, and thought lost."""
-        while self._is_copied:
+        while self._is_exclusive:
             await asyncio.sleep(LOOK)
             try:
-                if not await asyncio.to_thread(database_copy.check, self._config.home):
-                    await self._keep_copy()
+                await asyncio.to_thread(console_host.check, self._config.home)
             except ConsoleElsewhere as elsewhere:
                 self._supervisor.say(str(elsewhere))
                 for names in CONSOLE:
@@ -237,12 +221,6 @@ class _Stack:
         if not kept.exists():
             return f"as before; if it is forgotten: mqconsole changepassword {ADMIN}"
         return f"the one in {kept}, unless it has been changed since"
-
-
-def _tasks_at(config: ClusterConfig) -> str:
-    """Where Celery's messages are: in the cluster itself, as the console's own user."""
-    login = f"{CONSOLE_USER}:{config.console_password()}"
-    return ";".join(f"amqp://{login}@127.0.0.1:{node.amqp}//" for node in config.here)
 
 
 def _listed(nodes: list[NodeConfig]) -> str:

@@ -14,7 +14,7 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.base import ClusterError
-from brokers.backups import schedule
+from brokers.backups import console_database, schedule
 from brokers.backups.definitions_file import MOST, take_in
 from brokers.backups.errors import BackupError
 from brokers.backups.renaming import parse_lines
@@ -67,6 +67,7 @@ class BackupsPage(Page):
             "point": schedule.recovery_point(self.cluster),
             "schedule": self.cluster.backup_schedules.first(),
             "store": Store().url,
+            "console_exclusion": console_database.exclusion_reason(),
             "verified": self.cluster.complete_backups()
             .filter(verified__isnull=False)
             .order_by("-verified")

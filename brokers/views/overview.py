@@ -27,7 +27,6 @@ from brokers.operations.maintenance import DrainNode
 from brokers.shared.authorization import (
     VIEW,
 )
-from brokers.shared.naming import is_own
 from brokers.views import navigation
 from brokers.views.demo import demo_guide
 from brokers.views.lag import longest_waiting
@@ -74,8 +73,7 @@ class OverviewPage(Page):
             "running": state.running_nodes(),
             "notes": (*self._hanging(state), *(self._notes(state) if state.lost is None else ())),
             "totals": state.totals,
-            "fresh": state.lost is None
-            and state.derive("fresh", lambda: all(is_own(name) for _vhost, name in state.queues.copy())),
+            "fresh": state.lost is None and not state.queues,
             "demo": self.once("demo", lambda: demo_guide(self.cluster)),
             "offers_demo": "demo" not in self.cluster.adapter().refusals,
             "has_invoices": (shop.VHOST, shop.INVOICES) in state.queues,

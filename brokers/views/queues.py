@@ -219,10 +219,11 @@ class OneQueuePage(Page):
         return queue_name(*self.key)
 
     def affected(self, delta: Delta) -> bool:
-        return delta.everything or delta.tick or self.key in delta.queues
+        return delta.everything or delta.tick or self.key in delta.queues or self.key in delta.internal_queues
 
     def context(self, state: State) -> dict[str, Any]:
-        queue = state.queues.get(self.key)
+        # No list shows the console's own queues, but their alerts link to this page.
+        queue = state.queues.get(self.key) or state.internal_queues.get(self.key)
         refusals = self.cluster.adapter().refusals
         return {
             "vhost": self.key[0],

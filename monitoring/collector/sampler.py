@@ -16,6 +16,7 @@ from monitoring.series.block import Grid
 from monitoring.series.building import AGEING, Building, hold, told
 from monitoring.series.latest import Columns
 from monitoring.series.live import (
+    APPLICATION_METRIC,
     CLUSTER,
     drained_of,
     node_values,
@@ -181,7 +182,7 @@ class Sampler:
         """As ``live.cluster_values``, but of columns: of 10,000 queues each second."""
         columns = self.columns["queue"]
         self._summed = {
-            "queues": float(len(columns)),
+            "queues": float(len(columns.known(APPLICATION_METRIC))),
             "queues_stuck": len(columns) - sum(columns.known("led")),
         }
         self._summed |= summed(columns.known)
@@ -272,13 +273,14 @@ class ClusterChanges:
         if (lost := state.lost) is not None:
             self._note(Delta(everything=True))
             return Looked(lost=lost)
-        nodes, queues = state.nodes.copy(), state.queues
+        nodes, queues = state.nodes.copy(), state.queues | state.internal_queues
         whole = {**state.rates, "queues_at_risk": float(survival(state).at_risk)}
         if news.everything:
-            found = {_subject(key): queue for key, queue in queues.copy().items()}
+            found = {_subject(key): queue for key, queue in queues.items()}
             return Looked(nodes, found, whole=whole, everything=True)
-        present = {key: queue for key in news.queues if (queue := queues.get(key)) is not None}
-        gone = [_subject(key) for key in news.queues if key not in present]
+        changed = news.queues | news.internal_queues
+        present = {key: queue for key in changed if (queue := queues.get(key)) is not None}
+        gone = [_subject(key) for key in changed if key not in present]
         return Looked(nodes, {_subject(key): queue for key, queue in present.items()}, gone, whole)
 
 

@@ -114,7 +114,9 @@ def summed_queues(page: Exposition, cluster: str, state: State) -> None:
 def cluster_figures(page: Exposition, cluster: str, state: State) -> None:
     """What goes wrong with queues, counted."""
     size = len(state.nodes)
-    found = state.derive("metrics: troubles", lambda: _troubles(tuple(state.queues.values()), size))
+    found = state.derive(
+        "metrics: troubles", lambda: _troubles(tuple((state.queues | state.internal_queues).values()), size)
+    )
     labels = {"cluster": cluster}
     page.sample(f"{OURS}cluster_nodes", "Nodes of the cluster", size, labels)
     page.sample(f"{OURS}cluster_nodes_running", "Nodes that serve clients", state.running_nodes(), labels)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import ClassVar
 
 from django.db import models
 from django.utils import timezone
@@ -11,7 +11,17 @@ from brokers.models import Cluster
 from monitoring.models.alerts import SubjectKind
 
 
-class Series(models.Model):
+class MetricsModel(models.Model):
+    """A table of metrics history."""
+
+    is_backed_up: ClassVar[bool] = False
+    """These tables are most of the console's database, and the least important part of it."""
+
+    class Meta:
+        abstract = True
+
+
+class Series(MetricsModel):
     """One subject of which figures are kept: a cluster, a node, a queue, a program of the console."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="series")
@@ -30,7 +40,7 @@ class Series(models.Model):
         return f"{self.kind} {self.name}" if self.name else self.kind
 
 
-class Block(models.Model):
+class Block(MetricsModel):
     """All figures of one subject over a stretch of time, packed (``monitoring.series.block``).
 
     Where a subject has no block nothing changed: the values at the end of the block before still hold.
@@ -52,7 +62,7 @@ class Block(models.Model):
         return f"{self.series_id} by {self.tier} s from {self.start}"
 
 
-class LatestValues(models.Model):
+class LatestValues(MetricsModel):
     """What is true now of all subjects of one kind, packed (``monitoring.series.latest``)."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="+")
@@ -68,7 +78,7 @@ class LatestValues(models.Model):
         return f"latest of {self.kind} in {self.cluster_id}"
 
 
-class Collection(models.Model):
+class Collection(MetricsModel):
     """Who collects a cluster's figures, and how far they have been put into coarser tiers and dropped."""
 
     cluster = models.OneToOneField(Cluster, on_delete=models.CASCADE, related_name="collection")
@@ -79,7 +89,3 @@ class Collection(models.Model):
 
     def __str__(self) -> str:
         return f"collection of {self.cluster_id}"
-
-
-TABLES: Final = tuple(model._meta.db_table for model in (Series, Block, LatestValues, Collection))
-"""Most of the console's database, and the least missed where that is lost."""

@@ -26,6 +26,8 @@ LONGEST: Final = 86_400.0
 """Seconds that a message waits at most, as told: where nobody takes any, it waits for ever."""
 _TOLD_OR_NOT: Final = ("confirm_rate", "dead_letter_rate", "expire_rate", "drop_rate")
 """Rates that some kinds of clusters don't tell."""
+APPLICATION_METRIC: Final = "publish_rate"
+"""A metric that every queue has, except the console's own."""
 
 
 def values(
@@ -55,14 +57,18 @@ def drained_of(nodes: Iterable[Node]) -> frozenset[str]:
 
 def queue_values(queue: Queue, nodes: int, drained: Container[str] = ()) -> Values:
     """One queue's figures, in a cluster of so many ``nodes``."""
+    health = {"led": float(queue.led), "quorum": float(queue.state != "no-quorum")}
+    if queue.replicated:
+        health |= _replica_values(queue, nodes, drained)
+    if queue.is_internal:
+        return health  # Its traffic must not count toward the cluster's totals.
     found = {
         "publish_rate": queue.publish_rate,
         "deliver_rate": queue.deliver_rate,
         "ack_rate": queue.ack_rate,
         "redeliver_rate": queue.redeliver_rate,
         "consumers": float(queue.consumers),
-        "led": float(queue.led),
-        "quorum": float(queue.state != "no-quorum"),
+        **health,
     }
     if queue.type == "stream" and not queue.consumers:
         # It is kept to be read at any time: that nobody does just now is not to be alerted of.
@@ -71,8 +77,6 @@ def queue_values(queue: Queue, nodes: int, drained: Container[str] = ()) -> Valu
     counts = {"ready": queue.ready, "unacked": queue.unacked, "depth": queue.messages}
     found |= {name: float(count) for name, count in counts.items() if count is not None}
     found |= {name: rate for name in _TOLD_OR_NOT if (rate := getattr(queue, name)) is not None}
-    if queue.replicated:
-        found |= _replica_values(queue, nodes, drained)
     if queue.oldest_age is not None:
         found["oldest_age"] = queue.oldest_age
     if queue.consumer_utilisation is not None:
@@ -166,7 +170,7 @@ def cluster_values(nodes: Sequence[Node], queues: Iterable[Mapping[str, float]])
     all_of = list(queues)
     found = {
         **nodes_values(nodes),
-        "queues": float(len(all_of)),
+        "queues": float(sum(APPLICATION_METRIC in one for one in all_of)),
         "queues_stuck": float(sum(1 for one in all_of if not one["led"])),
     }
     found |= summed(lambda name: [one[name] for one in all_of if name in one])

@@ -13,13 +13,14 @@ from collections.abc import Collection as Some
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from brokers.adapters.base import CONSOLE_VHOST
 from monitoring import heartbeats
 from monitoring.models.series import Block, Collection, LatestValues, Series
 from monitoring.series import latest as packed
 from monitoring.series.block import Grid, decode
 from monitoring.series.buckets import Buckets, Points, fill, width_for
 from monitoring.series.live import CLUSTER
-from monitoring.series.subject import Subject
+from monitoring.series.subject import Subject, subject_of_queue
 from monitoring.series.tiers import TIERS, Tier, fitting
 
 MOST: Final = 600
@@ -128,6 +129,7 @@ def window(
 def subjects(cluster: int, kind: str, containing: str = "", most: int | None = None) -> list[str]:
     """The names of the subjects of ``kind`` of which there are figures, in order; of ``most`` at most."""
     rows = Series.objects.filter(cluster_id=cluster, kind=kind, name__icontains=containing).order_by("name")
+    rows = rows.exclude(name__startswith=subject_of_queue(CONSOLE_VHOST, ""))
     return list(rows.values_list("name", flat=True)[:most])
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from brokers.adapters.base import Queue
 from brokers.live.ranking import Choice
 from brokers.live.state import State
 from brokers.models import Cluster
@@ -20,12 +21,18 @@ from monitoring.views.alerts_chosen import AlertGroup
 
 MOST: Final = 20
 """Queues that are looked at. Where there are more, their alerts will name them."""
-STUCK: Final = Choice("stuck", (lambda queue: not queue.led and queue.state != "electing",))
+
+
+def _is_stuck(queue: Queue) -> bool:
+    return not queue.led and queue.state != "electing"
+
+
+STUCK: Final = Choice("stuck", (_is_stuck,))
 
 
 def find(cluster: Cluster, state: State) -> list[AlertGroup]:
     """What is wrong, with what that explains, as alerts that are in no database."""
-    queues = state.ranking.all(STUCK)[:MOST]
+    queues = [*state.ranking.all(STUCK)[:MOST], *filter(_is_stuck, state.internal_queues.values())]
     figures = by_kind(values(tuple(state.nodes.copy().values()), queues, state.lost))
     seen = Seen(time.time(), state.lost is None, figures)
     found = [

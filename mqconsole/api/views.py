@@ -105,9 +105,9 @@ class ClusterDetailView(ApiView):
         figures = {
             "nodes": len(found.nodes),
             "nodes_running": sum(node.running for node in found.nodes),
-            "queues": len(found.queues),
-            "ready": sum(queue.ready or 0 for queue in found.queues),
-            "unacked": sum(queue.unacked or 0 for queue in found.queues),
+            "queues": len(found.application_queues),
+            "ready": sum(queue.ready or 0 for queue in found.application_queues),
+            "unacked": sum(queue.unacked or 0 for queue in found.application_queues),
         }
         return reply({**_cluster(row), **figures})
 

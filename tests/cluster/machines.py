@@ -43,6 +43,7 @@ class Machine:
         self.namespace = namespace
         self.address = address
         self.home = home
+        self.settings: dict[str, str] = {}
         self._running: subprocess.Popen[bytes] | None = None
 
     def command(self, *arguments: str) -> list[str]:
@@ -52,7 +53,7 @@ class Machine:
     def environment(self, **more: str) -> dict[str, str]:
         """That of its programs."""
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}
-        return {**inherited, "MQ_HOME": str(self.home), "PYTHONUNBUFFERED": "1", **more}
+        return {**inherited, "MQ_HOME": str(self.home), "PYTHONUNBUFFERED": "1", **self.settings, **more}
 
     def manage(self, *arguments: str) -> str:
         """What ``manage.py`` prints. Raises AssertionError with that if it fails."""
@@ -90,16 +91,20 @@ class Machine:
         self.start("manage.py", "run", **environment)
         self.wait_for(until)
 
-    def start(self, *arguments: str, **environment: str) -> None:
+    def start(self, *arguments: str, stdin: str = "", **environment: str) -> None:
         """Run Python with ``arguments`` until the machine ends."""
         self._running = subprocess.Popen(
             self.command(*arguments),
             cwd=PROJECT_ROOT,
             env=self.environment(**environment),
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             preexec_fn=end_with_parent(),
         )
+        assert self._running.stdin is not None
+        with self._running.stdin as pipe:
+            pipe.write(stdin.encode())
 
     def wait_for(self, text: str) -> None:
         """Wait until what runs says ``text``. Raises AssertionError with all it said if it ends before."""

@@ -161,7 +161,8 @@ def test_a_drill_that_is_closed_leaves_nothing_behind(with_queue: Cluster) -> No
 
 def test_what_a_lost_process_left_is_undone(with_queue: Cluster) -> None:
     adapter = EmbeddedCluster(with_queue.config.home)
-    with channel_on(with_queue, "node1") as channel:
+    login = "amq.console", with_queue.config.console_password()
+    with channel_on(with_queue, "node1", login, adapter.probe_vhost) as channel:
         channel.queue_declare("mqconsole.drill.left.0", durable=True)
     fault = Fault("node3", with_queue.pid("node3"), "pause", ("mqconsole.drill.left.0",), begun=True)
     with_queue.pause("node3")

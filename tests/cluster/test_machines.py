@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from brokers.supervisor.forced_recovery import invitations
-from tests.cluster.machines import Machine, Machines, require_namespaces
+from tests.cluster.machines import INVITED, Machine, Machines, require_namespaces
 from tests.patience import PATIENCE, until
 
 PUBLISH = """
@@ -101,7 +101,9 @@ def test_others_join_a_cluster_that_began_on_one_machine(tmp_path: Path) -> None
         run(first, PUBLISH, 0, 10)
         first.stop()
         first.run_nodes(MQ_HOST=first.address)
-        second.join(first)
+        invitation = first.manage("cluster", "invite").partition(INVITED)[2].strip()
+        second.start("manage.py", "cluster", "run", "--join", "-", stdin=invitation)
+        second.wait_for("the cluster serves")
         wait_for_nodes(*machines.all, run_at=["10.77.0.1:5672", "10.77.0.1:5673", "10.77.0.2:5672"])
         assert len(run(second, TAKE_ALL)) == 10
 
@@ -117,7 +119,7 @@ Operation.objects.create(
     kind="purge-many", cluster=Cluster.objects.get(), params={"queues": [["/", "orders"]]}, state="running",
     lease="another process", leased_until=timezone.now() + timedelta(minutes=1),
 )
-call_command("console_database", "keep")
+call_command("console_database", "backup")
 """
 FOUND = """
 import time
@@ -135,6 +137,11 @@ def test_a_cluster_moves_from_one_machine_to_three_and_its_console_survives_the_
     require_namespaces()
     with Machines(tmp_path) as machines:
         first, second, third = machines.all
+        for machine in machines.all:
+            machine.settings = {
+                "MQ_BACKUPS": str(tmp_path / "backups"),
+                "MQ_BACKUP_KEY": "a backup key for tests",
+            }
         first.home.mkdir()
         shutil.copy(migrated, first.home / "console.sqlite3")
         first.run_console(MQ_HOST=first.address, MQ_NODES="3")
@@ -151,6 +158,7 @@ def test_a_cluster_moves_from_one_machine_to_three_and_its_console_survives_the_
 
         machines.wire(first, loss=1.0)
         second.stop()
+        second.manage("console_database", "restore")
         second.run_console()
         run(third, PUBLISH, 0, 100)
         # A purge that was under way ten minutes ago is not done again, to other messages.
@@ -159,9 +167,13 @@ def test_a_cluster_moves_from_one_machine_to_three_and_its_console_survives_the_
         machines.wire(first)
         log = first.home / "logs" / "supervisor.log"
         until(lambda: "only nodes run here" in log.read_text(), "the first console gives way")
-        with pytest.raises(AssertionError, match="only nodes run here"):
-            first.manage("console_database", "keep")
         first.stop()
         first.run_console(until="only nodes run here")
         wait_for_nodes(third, run_at=everywhere)
         assert len(run(third, TAKE_ALL)) == 100
+
+        second.stop()
+        second.run_nodes()
+        first.stop()
+        first.manage("console_database", "take-over")
+        first.run_console()

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
+import subprocess
+import time
 import urllib.request
 from pathlib import Path
 
 import pika
 import pytest
 
+from brokers.engine.config import ClusterConfig
+from brokers.engine.control.client import ControlClient
 from brokers.engine.processes import running_nodes
 from brokers.supervisor.home import HomeLock
 from tests.cluster.harness import free_base, free_port
@@ -63,6 +68,40 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         assert code == 0
     finally:
         again.process.kill()
+
+
+def test_a_running_installation_exposes_nothing(tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    (home / "exports").mkdir(parents=True)
+    (home / "exports" / "of-an-earlier-release").touch()
+    for path in (home, *home.rglob("*")):
+        path.chmod(0o755)
+    umask = os.umask(0)
+    try:
+        run = Run(home, free_base(3), free_port(), MQ_BACKUP_KEY="CANARY of the backup key")
+    finally:
+        os.umask(umask)
+    try:
+        run.wait_until_up()
+        config = ClusterConfig.load(home)
+        control = ControlClient.from_config(config)
+        deadline = time.monotonic() + PATIENCE
+        while not (home / "legacy-task-queue-checked").exists():  # The worker writes it when it is ready.
+            assert time.monotonic() < deadline, "the worker did not start"
+            time.sleep(0.1)
+        # Remote control and events would have queues of their own.
+        queues = [(row["vhost"], row["name"]) for row in control.call("snapshot")["queues"]]
+        assert queues == [("amq.console", "mqconsole")]
+        assert [path for path in (home, *home.rglob("*")) if path.lstat().st_mode & 0o077] == []
+        command_lines = subprocess.run(
+            ["ps", "-eww", "-o", "args"], capture_output=True, text=True, check=True
+        )
+        generated = [(home / name).read_text().strip() for name in ("secret-key", "admin-password")]
+        for secret in ("CANARY of the", config.console_password(), config.secret().hex(), *generated):
+            assert secret not in command_lines.stdout
+        run.interrupt()
+    finally:
+        run.process.kill()
 
 
 def test_taken_ports_are_named_with_their_settings(tmp_path: Path) -> None:

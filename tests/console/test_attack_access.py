@@ -22,9 +22,9 @@ from django.test import Client, RequestFactory
 from django.urls import reverse
 from django.utils.http import urlsafe_base64_encode
 
+from brokers.backups.console_database import write_copy
 from brokers.models import Cluster, Operation
 from brokers.shared.encrypted_fields import MASK, SealError, masked, seal, unseal
-from brokers.supervisor.database_copy import write_copy
 from mqconsole.asgi import application
 from mqconsole.audit import export
 from mqconsole.audit.models import Event
@@ -263,9 +263,9 @@ def test_a_one_time_link_works_once(
     assert b"not valid any more" in Client().get(link, follow=True).content
 
 
-@pytest.mark.skipif(not SQLITE, reason="nodes keep copies of SQLite alone")
+@pytest.mark.skipif(not SQLITE, reason="backups contain only SQLite databases")
 @pytest.mark.django_db(transaction=True)
-def test_the_copy_on_a_stolen_node_lets_nobody_in(person: Callable[[str], User], tmp_path: Path) -> None:
+def test_a_backup_of_the_database_lets_nobody_in(person: Callable[[str], User], tmp_path: Path) -> None:
     anna, client, copy = person(""), Client(), tmp_path / "copy"
     client.force_login(anna)
     anna.refresh_from_db()

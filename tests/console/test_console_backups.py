@@ -386,6 +386,6 @@ def test_the_commands(row: Cluster, content: FakeContent, capsys: pytest.Capture
 
 
 def test_the_consoles_own_queues_stay_out(row: Cluster, fake: FakeCluster, content: FakeContent) -> None:
-    fake.put(Queue("/", "mqconsole", leader="node1", replicas=fake.queues["/", "hello"].replicas))
+    fake.put(Queue("amq.console", "mqconsole", leader="node1", replicas=fake.queues["/", "hello"].replicas))
     operation = finished(schedule.start(row, begin=False))
     assert not operation.backup.queues.filter(name="mqconsole").exists()

@@ -244,8 +244,7 @@ def test_a_wrong_address_is_a_plain_404(viewer: Client) -> None:
 
 def test_the_consoles_own_queues_do_not_hide_the_first_steps(viewer: Client, fake: FakeCluster) -> None:
     fake.queues.clear()
-    for name in ("mqconsole", "worker@host.celery.pidbox", "celeryev.1f2e"):
-        fake.queues["/", name] = queue(name)
+    fake.queues["amq.console", "mqconsole"] = queue("mqconsole", "amq.console")
     assert "import pika" in page(viewer, "overview")
 
 

@@ -17,6 +17,7 @@ from django.core.management import call_command
 from django.test import Client
 
 from brokers.adapters.base import Node
+from brokers.engine.config import ClusterConfig
 from brokers.models import Cluster
 from mqconsole import environment
 from mqconsole.people.models import User
@@ -46,7 +47,7 @@ def test_settings_survive_url_characters_in_the_path_and_foreign_celery_variable
     )
     foreign = {"CELERY_BROKER_URL": "redis://127.0.0.1:1/0", "CELERY_RESULT_BACKEND": "redis://127.0.0.1:1/1"}
     result = manage(home, "shell", "--no-imports", "--command", code, **foreign)
-    assert result.stdout.startswith(f"{home}/console.sqlite3 amqp://"), result.stderr
+    assert result.stdout.startswith(f"{home}/console.sqlite3 None None"), result.stderr
     assert "redis" not in result.stdout
 
 
@@ -108,16 +109,35 @@ def test_migrations_are_complete(tmp_path: Path) -> None:
 
 
 def test_celery_knows_all_nodes_and_speaks_json(tmp_path: Path) -> None:
+    config = ClusterConfig.ensure(tmp_path, 2, 7001)
     code = (
         "from mqconsole.celery import app; c = app.conf; app.loader.import_default_modules();"
-        "print(c.broker_url, c.accept_content, c.result_backend, sorted(app.tasks))"
+        "print(*app.connection_for_write().alt, c.accept_content, c.result_backend, sorted(app.tasks))"
     )
-    result = manage(tmp_path, "shell", "-v0", "-c", code, MQ_AMQP_PORT="7001", MQ_NODES="2")
-    assert result.stdout.startswith(
-        "amqp://guest:guest@127.0.0.1:7001//;amqp://guest:guest@127.0.0.1:7002// ['json'] None"
-    ), result.stderr
+    result = manage(tmp_path, "shell", "-v0", "-c", code)
+    urls = (
+        f"amqp://amq.console:{config.console_password()}@127.0.0.1:{port}/amq.console"
+        for port in (7001, 7002)
+    )
+    assert result.stdout.startswith(f"{' '.join(urls)} ['json'] None"), result.stderr
     for task in ("monitoring.tasks.deliver_notifications", "brokers.tasks.fail_abandoned_operations"):
         assert task in result.stdout
+
+
+def test_remote_control_is_disabled_on_another_broker_too(tmp_path: Path) -> None:
+    code = (
+        "from mqconsole.celery import app;"
+        "print(app.connection_for_read().as_uri(), app.conf.worker_enable_remote_control)"
+    )
+    result = manage(tmp_path, "shell", "-v0", "-c", code, MQ_CELERY_BROKER="amqp://u:p@127.0.0.1:1/tasks")
+    assert result.stdout == "amqp://u:**@127.0.0.1:1/tasks False\n", result.stderr
+
+
+def test_collected_static_files_are_readable_by_a_web_server(tmp_path: Path) -> None:
+    root = tmp_path / "www" / "static"
+    result = manage(tmp_path / "home", "collectstatic", "--no-input", MQ_STATIC_ROOT=str(root))
+    assert result.returncode == 0, result.stderr
+    assert [path for path in (root.parent, *root.parent.rglob("*")) if not path.stat().st_mode & 0o004] == []
 
 
 def test_the_first_admin_is_made_once(

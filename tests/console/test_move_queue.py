@@ -132,7 +132,7 @@ def test_the_plan_says_what_is_made_there_who_uses_it_and_what_stays_behind(
 def test_the_plan_of_a_virtual_host_says_what_is_made_and_what_can_not_go(
     row: Cluster, fake: FakeCluster, shop: FakeRabbit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for found in (queue("orders", messages=10), queue("events", type="stream"), queue("mqconsole")):
+    for found in (queue("orders", messages=10), queue("events", type="stream")):
         fake.put(found)
     here, there = FakeContent(), FakeContent()
     nothing: dict[str, list[dict[str, Any]]] = {section: [] for section in SECTIONS}

@@ -15,6 +15,7 @@ from typing import Any, Final
 from brokers.adapters.administration import Administration
 from brokers.adapters.amqp_client import AmqpClient, first_of
 from brokers.adapters.base import (
+    CONSOLE_VHOST,
     Capability,
     Change,
     Cluster,
@@ -105,6 +106,8 @@ class EmbeddedCluster(Cluster):
             "one in Settings, Clusters"
         ),
     }
+
+    probe_vhost = CONSOLE_VHOST
 
     def __init__(self, home: Path) -> None:
         self._home = home

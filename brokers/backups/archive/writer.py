@@ -29,7 +29,6 @@ from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import File
 from brokers.backups.parts import put
-from brokers.shared.naming import is_own
 
 logger = logging.getLogger(__name__)
 
@@ -160,7 +159,7 @@ class Archiver:
         settings: ArchiveSettings,
     ) -> tuple[Round, bool]:
         """The next round, its files written; whether there is more to read at once."""
-        queues = {q.group: q for q in declared.queues if q.delayed or not is_own(q.name)}
+        queues = {q.group: q for q in declared.queues}
         gone = [group for group in ledger.tracks.queues if group not in queues or group in self._gaps]
         self._gaps.clear()
         kept = {group: track for group, track in ledger.tracks.queues.items() if group not in gone}

@@ -134,10 +134,12 @@ remove_replica
 remove_node               {"node"}, asked of another one           it votes no more; refused while it has
                                                                    replicas
 reload_members            {}                                       cluster.json is another now
-console_copy              {"whole"? (false)}                       {"turn", "number", "machine"} of the copy
-                                                                   that this node keeps; whole: and its "data"
-keep_console_copy         {"turn", "number", "machine", "data"}    ``conflict``: it has one of a later turn
+console_host              {}                                       {"host"}: the address of the machine that
+                                                                   runs the console, or ""
+set_console_host          {"host"}
 ========================= ======================================== =======================================
+
+Listings omit the virtual host ``amq.console``, and calls that address it are refused (``node/internal_vhost.py``).
 
 For backups (docs/backups.md); ``queues`` is a list of [vhost, name], or [vhost, exchange, "delayed"] for
 what waits in a delayed exchange (then "kind" is "delayed"); ``data`` is bytes, blocks of ``core/model/blocks.py``:

@@ -9,6 +9,7 @@ import argparse
 import asyncio
 import gc
 import logging
+import os
 import resource
 import signal
 import sys
@@ -34,6 +35,7 @@ def main() -> int:
     parser.add_argument("--name", required=True, help="which node of cluster.json to be")
     parser.add_argument("--log-level", default="INFO")
     options = parser.parse_args()
+    os.umask(0o077)
     handler = logging.StreamHandler(sys.stderr)
     line = logging.Formatter(f"%(asctime)s {options.name} %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(JsonFormatter(options.name) if is_wanted() else line)

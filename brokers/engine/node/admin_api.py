@@ -141,7 +141,7 @@ class AdminApi(Api):
                 queues=len(vhost.queues),
                 connections=connections[vhost.name],
             )
-            for vhost in self._state.vhosts.values()
+            for vhost in self._state.application_vhosts()
         ]
 
     async def do_set_vhost(self, params: Params) -> object:

@@ -14,10 +14,11 @@ from brokers.engine.control.protocol import ControlError, conflict, not_found
 from brokers.engine.core.raft.types import ChangeRefused
 from brokers.engine.node.admin_api import AdminApi
 from brokers.engine.node.archive_api import ArchiveApi
-from brokers.engine.node.backup import BackupApi, ConsoleCopy
+from brokers.engine.node.backup import BackupApi
 from brokers.engine.node.browse import BrowseApi
 from brokers.engine.node.calls import Api, Led, at_leader, queue_of
 from brokers.engine.node.clients import ClientsApi
+from brokers.engine.node.console_host import ConsoleHostApi
 from brokers.engine.node.delays import DelayedApi
 from brokers.engine.node.draining import heir
 from brokers.engine.node.forced_recovery import ForcedRecoveryApi
@@ -44,7 +45,7 @@ APIS = (
     BackupApi,
     BrowseApi,
     ClientsApi,
-    ConsoleCopy,
+    ConsoleHostApi,
     DelayedApi,
     ForcedRecoveryApi,
     HistoryApi,

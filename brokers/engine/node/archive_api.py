@@ -74,7 +74,7 @@ class ArchiveApi(Api):
                 self._names(info.replicas),
                 delayed,
             ]
-            for vhost in state.vhosts.values()
+            for vhost in state.application_vhosts()
             for delayed, table in ((False, vhost.queues), (True, vhost.delays))
             for info in table.values()
             if info.replicas

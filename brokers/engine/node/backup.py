@@ -8,7 +8,6 @@ a consumer moved from one queue to another in between is then in both, never in 
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Iterator
 from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING, Any
@@ -26,10 +25,9 @@ from brokers.engine.core.model.blocks import BlockReader, MessageBlock
 from brokers.engine.core.model.restoring import restored_batch
 from brokers.engine.core.model.topology import DELAY_QUEUE, QueueInfo
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.files import write_atomically
 from brokers.engine.node.calls import Api, queue_named, queue_of
 from brokers.engine.node.definitions import export, import_definitions
-from brokers.engine.node.params import Params, flag, number, optional_text, table, text
+from brokers.engine.node.params import Params, number, optional_text, table, text
 from brokers.engine.node.queue_replicas import QueueReplica
 
 if TYPE_CHECKING:
@@ -68,7 +66,7 @@ class BackupApi(Api):
         node = self._node
         live = set(node.live_nodes())
         rows = []
-        for vhost in self._state.vhosts.values():
+        for vhost in self._state.application_vhosts():
             for info in vhost.delays.values():
                 leader, _ = node.queues.leaders.get(info.group, (0, 0))
                 replicas = [node.node_name(replica) for replica in sorted(info.replicas) if replica in live]
@@ -313,49 +311,3 @@ def _origin(params: Params) -> int:
     if not 1 << 63 <= origin < 1 << 64:
         raise bad_params(f"'origin' must be 64 bits in hexadecimal from 8{'0' * 15} on, not {given!r:.80}")
     return origin
-
-
-class ConsoleCopy(Api):
-    """The copy of the console's own database that each node keeps, for when the console's machine is lost. Whoever
-    asks looks at those of a majority.
-
-    It lies beside the log: no queue, so nobody's programs, policies or purges get at it. Which ``machine`` has the
-    console is part of it. Another one takes the next ``turn``, and what comes from turns before that is refused.
-    """
-
-    def __init__(self, node: Node) -> None:
-        super().__init__(node)
-        self._path = node.config.data_dir(node.me.name) / "console"
-        self._writing = asyncio.Lock()
-
-    async def do_console_copy(self, params: Params) -> object:
-        whole = flag(params, "whole", False)
-        about, data = await asyncio.to_thread(self._read, whole)
-        return {**about, "data": data} if whole else about
-
-    async def do_keep_console_copy(self, params: Params) -> object:
-        about = {
-            "turn": number(params, "turn", low=1),
-            "number": number(params, "number", low=1),
-            "machine": text(params, "machine"),
-        }
-        data = params.get("data")
-        if not isinstance(data, bytes):
-            raise bad_params(f"'data' must be bytes, not {data!r:.200}")
-        async with self._writing:
-            kept, _ = await asyncio.to_thread(self._read, False)
-            if kept["turn"] > about["turn"] or (
-                kept["turn"] == about["turn"] and kept["machine"] != about["machine"]
-            ):
-                raise conflict("another machine has the console by now")
-            whole = json.dumps(about).encode() + b"\n" + data
-            await asyncio.to_thread(write_atomically, self._path, whole, 0o600)
-        return {}
-
-    def _read(self, whole: bool) -> tuple[dict[str, Any], bytes]:
-        """What the copy is, and if ``whole`` the copy: it may be large, and machines often ask whose it is."""
-        try:
-            with self._path.open("rb") as file:
-                return json.loads(file.readline()), file.read() if whole else b""
-        except FileNotFoundError:
-            return {"turn": 0, "number": 0, "machine": ""}, b""

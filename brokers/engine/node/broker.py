@@ -21,6 +21,7 @@ from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, Delivery, Done, Targe
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model import commands
+from brokers.engine.core.model.authorize import check_not_console_vhost
 from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.death import DEATHS, annotate, published_again
 from brokers.engine.core.model.delayed import delay_of
@@ -41,7 +42,7 @@ from brokers.engine.core.model.metadata import Result
 from brokers.engine.core.model.policies import MAX_CHANNELS, MAX_CONNECTIONS
 from brokers.engine.core.model.routing import BCC, check_sender_routes, sender_routes, static_route
 from brokers.engine.core.model.routing import route as find_queues
-from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, QueueInfo
+from brokers.engine.core.model.topology import CONSOLE_VHOST, DEFAULT_EXCHANGE, QueueInfo
 from brokers.engine.core.model.vhost import VHost
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.core.session.stream import check_reader
@@ -187,6 +188,11 @@ class NodeBroker:
     def server_properties(self) -> dict[str, object]:
         return self._properties
 
+    @property
+    def console_connections(self) -> int:
+        """The number of connections to the console's virtual host, which statistics leave out."""
+        return len(self._by_vhost.get(CONSOLE_VHOST, ()))
+
     def opened(self, connection: Connection) -> str:
         """A client connected; the connection's id, unique in the cluster for ever."""
         self._next_connection += 1
@@ -238,6 +244,10 @@ class NodeBroker:
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
         try:
             self._check_available()
+            check_not_console_vhost(connection.user, vhost)
+            if vhost == CONSOLE_VHOST and vhost not in self._metadata.state.vhosts:
+                self._create_console_vhost(connection, done)
+                return
             self._metadata.check_open(connection.principal, vhost)
             self._check_connections(connection, vhost)
             self._check_user_connections(connection.user)
@@ -247,6 +257,25 @@ class NodeBroker:
             self._by_vhost.setdefault(vhost, set()).add(connection)
             self._tap(connection, vhost)
             done(None)
+
+    def _create_console_vhost(self, connection: Connection, done: Callable[[AmqpError | None], None]) -> None:
+        """Create the reserved virtual host at its first use, then open it."""
+
+        def created(result: Result | AmqpError) -> None:
+            error = result if isinstance(result, AmqpError) else result.error
+            if error is not None:
+                done(error)
+            elif connection in self.connections:
+                self.open(connection, CONSOLE_VHOST, done)
+
+        def create(error: AmqpError | None) -> None:
+            # With a lease the topology is current. Creating the virtual host again would erase its tags.
+            if error is None and CONSOLE_VHOST not in self._metadata.state.vhosts:
+                self.submit(commands.set_vhost(CONSOLE_VHOST, "", ()), created)
+            else:
+                created(Result(error))
+
+        self.await_lease(create)
 
     def _check_available(self) -> None:
         """Raise ``AmqpError`` 320 while this node is isolated or drained of its clients."""

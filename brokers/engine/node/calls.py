@@ -30,6 +30,7 @@ from brokers.engine.core.model.state import MetadataState
 from brokers.engine.core.model.topology import QueueInfo
 from brokers.engine.core.model.vhost import VHost
 from brokers.engine.core.session.leader import QueueLeader
+from brokers.engine.node.internal_vhost import check_call
 from brokers.engine.node.params import Params, text
 from brokers.engine.node.peers import JSON
 from brokers.engine.node.requests import OutcomeUnknownError, Request
@@ -73,6 +74,7 @@ class Calls:
         if found is None:
             known = ", ".join(sorted(self.methods))
             raise ControlError(protocol.UNKNOWN_METHOD, f"there is no method {method!r}; there are {known}")
+        check_call(self._node.service.metadata.state, method, params)
         try:
             return await found(params)
         except AmqpError as error:

@@ -11,7 +11,7 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.port import Done
-from brokers.engine.core.model.topology import QueueInfo
+from brokers.engine.core.model.topology import CONSOLE_VHOST, QueueInfo
 
 KEPT: Final = 500
 """Acts that are kept, the last ones; of consumers that came and went as many again."""
@@ -68,7 +68,7 @@ class ClientActs:
         self, act: QueueAct, connection: Connection, queue: QueueInfo, messages: int | None = None
     ) -> None:
         """A client has done something to a queue."""
-        if queue.exclusive is not None or queue.auto_delete:
+        if queue.exclusive is not None or queue.auto_delete or queue.vhost == CONSOLE_VHOST:
             return
         at = self._clock() / 1000
         peer = connection.peer.partition(" -> ")[0]

@@ -22,6 +22,7 @@ from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model.consumers import ConsumerKey
 from brokers.engine.core.model.routing import static_route
+from brokers.engine.core.model.topology import CONSOLE_VHOST
 from brokers.engine.node.calls import Api
 from brokers.engine.node.counters import Rates
 from brokers.engine.node.pacing import Pacer
@@ -196,7 +197,7 @@ class ClientRows:
         for socket in sorted(self._node.sockets.values(), key=lambda socket: socket.since):
             connection = socket.connection
             if (
-                connection.vhost
+                connection.vhost not in ("", CONSOLE_VHOST)
                 and not connection.ended
                 and query.connection in ("", socket.id)
                 and query.vhost in ("", connection.vhost)
@@ -425,7 +426,9 @@ class ClientsApi(Api):
         if owner != self._node.me.id:
             return await self._node.calls.ask(owner, "close_connection", params)
         broker = self._node.broker
-        if not broker.disconnect(lambda c: broker.connections.get(c) == identity, reason):
+        if not broker.disconnect(
+            lambda c: broker.connections.get(c) == identity and c.vhost != CONSOLE_VHOST, reason
+        ):
             raise _missing(identity)
         return {}
 

@@ -16,7 +16,14 @@ from brokers.engine.control.rows import Row
 from brokers.engine.core.model.arguments import arguments_to_json, fields_to_json
 from brokers.engine.core.model.policies import Policy
 from brokers.engine.core.model.state import MetadataState
-from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX, Binding, ResourceKind, User
+from brokers.engine.core.model.topology import (
+    CONSOLE_VHOST,
+    DEFAULT_EXCHANGE,
+    RESERVED_PREFIX,
+    Binding,
+    ResourceKind,
+    User,
+)
 from brokers.engine.core.model.vhost import VHost
 
 LIMITS: Final = "vhost-limits"
@@ -27,7 +34,7 @@ OPERATOR_POLICY: Final = "operator_policy"
 def export(state: MetadataState) -> dict[str, list[Row]]:
     """The definitions of a cluster."""
     sections: dict[str, list[Row]] = {name: [] for name in SECTIONS}
-    for vhost in state.vhosts.values():
+    for vhost in state.application_vhosts():
         row: Row = {"description": vhost.description, "tags": list(vhost.tags)}
         # Programs that name no type of queue then find theirs in RabbitMQ, too (from 3.13 on).
         metadata = {**row, "default_queue_type": "quorum"}
@@ -160,6 +167,7 @@ def permission_rows(state: MetadataState) -> list[Row]:
         {"user": user, "vhost": vhost, **fields_to_json(p)}
         for user, vhosts in state.permissions.items()
         for vhost, p in vhosts.items()
+        if vhost != CONSOLE_VHOST
     ]
 
 
@@ -169,6 +177,7 @@ def topic_permission_rows(state: MetadataState) -> list[Row]:
         {"user": user, "vhost": vhost, "exchange": exchange, **fields_to_json(p)}
         for user, vhosts in state.topic_permissions.items()
         for vhost, exchanges in vhosts.items()
+        if vhost != CONSOLE_VHOST
         for exchange, p in exchanges.items()
     ]
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from brokers.engine import __version__
 from brokers.engine.control import rows
 from brokers.engine.control.rows import NodeState, Row, row_of
-from brokers.engine.core.model.topology import DELAY_QUEUE
+from brokers.engine.core.model.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.node.alarms import resident_bytes
 from brokers.engine.node.listening import client_address
 from brokers.engine.node.queue_replicas import TransientHost
@@ -82,7 +82,7 @@ class UsageMeter:
             disk_used=stats.bytes,
             disk_free=log.free_bytes(),
             log_segments=stats.segments,
-            connections=len(node.sockets),
+            connections=len(node.sockets) - node.broker.console_connections,
             connections_limit=node.max_connections,
             loop_delay_ms=round(node.alarms.delay * 1000, 2),
             longest_turn_ms=round(longest * 1000, 1),
@@ -120,11 +120,11 @@ class Statistics:
             one
             for group, one in node.queues.replicas.items()
             if group in known and known[group].replicas and known[group].type != DELAY_QUEUE
+            if known[group].vhost != CONSOLE_VHOST
         ]
         in_memory = len(node.service.metadata.state.queues_at(node.me.id))
-        channels = [
-            channel for connection in node.broker.connections for channel in connection.channels.values()
-        ]
+        clients = [connection for connection in node.broker.connections if connection.vhost != CONSOLE_VHOST]
+        channels = [channel for connection in clients for channel in connection.channels.values()]
         days = None if self._valid_until is None else round((self._valid_until - time.time()) / 86_400, 2)
         row = row_of(
             rows.Node,
@@ -136,7 +136,7 @@ class Statistics:
             uptime=round(node.now() - node.started),
             leaders=sum(1 for replica in replicas if replica.leader is not None) + in_memory,
             replicas=len(replicas) + in_memory,
-            connections=len(node.sockets),
+            connections=len(node.sockets) - node.broker.console_connections,
             memory=resident_bytes(),
             disk_used=stats.bytes,
             disk_free=log.free_bytes(),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from brokers.engine.control.message_rows import DeadLetterQueue
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.model.routing import targets
-from brokers.engine.core.model.topology import DELAY_QUEUE
+from brokers.engine.core.model.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.node.browse import BrowseSelection, scan
 from brokers.engine.node.calls import Api, Led, at_leader
@@ -47,7 +47,7 @@ class SurveyApi(Api):
         node = self._node
         rows: dict[tuple[str, str], Row] = {}
         pacer = Pacer()
-        for vhost in list(self._state.vhosts.values()):
+        for vhost in self._state.application_vhosts():
             sources: dict[tuple[str, str | None], list[str]] = {}
             for info in vhost.queues.values():
                 settings = node.queues.settings(info.group)
@@ -74,7 +74,7 @@ class SurveyApi(Api):
             info = by_group.get(replica.group)
             state = replica.state
             first, end = state.settled.next_gap(state.settled.floor, state.next_position)
-            if info is None or info.type == DELAY_QUEUE or first >= end:
+            if info is None or info.type == DELAY_QUEUE or info.vhost == CONSOLE_VHOST or first >= end:
                 self._heads.pop(replica.group, None)
                 continue
             known = self._heads.get(replica.group)

@@ -38,7 +38,7 @@ class TopologyApi(Api):
     """What is declared, and what it comes to."""
 
     def _vhosts(self, name: str) -> list[VHost]:
-        return [vhost for vhost in self._state.vhosts.values() if name in ("", vhost.name)]
+        return [vhost for vhost in self._state.application_vhosts() if name in ("", vhost.name)]
 
     # -- lists ----------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from django.core.management.base import BaseCommand, CommandError
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
+from brokers.engine.core.model.topology import CONSOLE_VHOST
 from brokers.shared.installation import format_join_command
 from brokers.supervisor.background import start_in_background, stop_in_background
 from brokers.supervisor.diagnosis import diagnose
@@ -56,7 +58,8 @@ class Command(BaseCommand):
         parser.add_argument(
             "--join",
             metavar="INVITATION",
-            help="run: join a cluster with an invitation from 'cluster invite'",
+            help="run: join a cluster with an invitation from 'cluster invite'; '-' reads it from standard "
+            "input, which keeps it out of the process list",
         )
         parser.add_argument(
             "--lost",
@@ -79,7 +82,8 @@ class Command(BaseCommand):
                 case "start":
                     self._start(home, *_layout(options))
                 case "run":
-                    run_nodes(home, *_layout(options), options["join"], self._say)
+                    invitation = sys.stdin.readline() if options["join"] == "-" else options["join"]
+                    run_nodes(home, *_layout(options), invitation, self._say)
                 case "invite":
                     self._invite(home)
                 case "recover":
@@ -152,7 +156,8 @@ def _from_snapshot(snapshot: dict[str, Any]) -> dict[str, Any]:
     def of(rows: list[dict[str, Any]], *names: str) -> list[dict[str, Any]]:
         return [{name: row[name] for name in names} for row in rows]
 
-    queues = of(snapshot["queues"], "vhost", "name", "leader", "replicas", "messages")
+    listed = [row for row in snapshot["queues"] if row["vhost"] != CONSOLE_VHOST]
+    queues = of(listed, "vhost", "name", "leader", "replicas", "messages")
     for queue in queues:
         queue["replicas"] = of(queue["replicas"], "node", "role", "lag")
     state = {"nodes": of(snapshot["nodes"], "name", "pid", "amqp", "state"), "queues": queues}

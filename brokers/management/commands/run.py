@@ -7,7 +7,9 @@ from typing import Any
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
+from django.db import connection
 
+from brokers.backups import console_database
 from brokers.engine.config import ConfigError
 from brokers.supervisor.home import HomeError
 from brokers.supervisor.stack import Options, run_stack
@@ -33,6 +35,7 @@ class Command(BaseCommand):
             http_port=settings.MQ_HTTP_PORT,
             database=str(settings.DATABASES["default"]["NAME"]),
             tasks_queue=settings.CELERY_TASK_DEFAULT_QUEUE,
+            backup_warning=_backup_warning(),
             demo=options.get("demo", False),
         )
         try:
@@ -43,3 +46,7 @@ class Command(BaseCommand):
     def _say(self, text: str) -> None:
         self.stdout.write(text)
         self.stdout.flush()
+
+
+def _backup_warning() -> str:
+    return console_database.exclusion_reason() if connection.vendor == "sqlite" else ""

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from brokers.engine.control.protocol import ControlError
+from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.node import calls
 from tests.unit.node.test_queue_rows import node_with_queues
 
@@ -42,6 +43,7 @@ def started(boot: int, sent: list[dict[str, Any]]) -> calls.Calls:
     node: Any = SimpleNamespace(
         me=SimpleNamespace(id=1, name="node1"), boot=boot, peers=peers, node_name="node{}".format
     )
+    node.service = SimpleNamespace(metadata=Metadata())
     node.lease = SimpleNamespace(peer_clock=lambda peer: 1_000_000, age_of=lambda clock: 60.0)
     return calls.Calls(node)
 

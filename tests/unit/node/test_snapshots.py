@@ -128,6 +128,7 @@ def test_what_a_replay_reads_is_kept_until_its_lease_has_run_out() -> None:
     replica, queues = hosted(state, replication)
     node = SimpleNamespace(queues=queues, now=lambda: 1000.0, peers=SimpleNamespace(links={}))
     node.me, node.boot = SimpleNamespace(id=1), 1
+    node.service = SimpleNamespace(metadata=Metadata())
     node.calls = Calls(cast(Node, node))
     node.calls.methods = Holds(cast(Node, node)).methods
     snapshots = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())

@@ -17,6 +17,7 @@ from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.patterns import matches
 from brokers.engine.core.model.scopes import Access, Token
 from brokers.engine.core.model.topology import (
+    CONSOLE_VHOST,
     DEFAULT_EXCHANGE,
     RESERVED_PREFIX,
     Permission,
@@ -136,6 +137,12 @@ def _public(kind: ResourceKind, name: str) -> str:
 def may_open(permissions: Permissions, user: str, vhost: str) -> bool:
     """Whether ``user`` may connect to ``vhost``: any permission set there will do, empty ones too."""
     return vhost in permissions.get(user, {})
+
+
+def check_not_console_vhost(user: str, vhost: str) -> None:
+    """Raise ``AmqpError`` 530 if another user than the console opens its virtual host, whatever the permissions."""
+    if vhost == CONSOLE_VHOST and user != CONSOLE:
+        raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{user}'")
 
 
 def check_not_reserved(kind: ResourceKind, name: str) -> None:

@@ -15,6 +15,7 @@ from brokers.engine.core.model.events import Event, QueueChanged, QueueCreated, 
 from brokers.engine.core.model.placement import FaultDomain
 from brokers.engine.core.model.sessions import Sessions
 from brokers.engine.core.model.topology import (
+    CONSOLE_VHOST,
     DELAY_QUEUE,
     Exchange,
     NodeInfo,
@@ -86,6 +87,10 @@ class MetadataState:
     def queues(self) -> Iterator[QueueInfo]:
         """All queues of all vhosts."""
         return iter(self.by_group.values())
+
+    def application_vhosts(self) -> list[VHost]:
+        """Return all virtual hosts except the console's, for listings and exports."""
+        return [vhost for vhost in self.vhosts.values() if vhost.name != CONSOLE_VHOST]
 
     def vhost(self, name: str) -> VHost:
         """Raises ``AmqpError`` 530 when there is none."""

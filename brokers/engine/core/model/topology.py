@@ -27,6 +27,8 @@ PREDECLARED_EXCHANGES: Mapping[str, str] = {
 
 RESERVED_PREFIX = "amq."
 
+CONSOLE_VHOST = "amq.console"
+"""The virtual host of the console's own queues. Only the user ``authorize.CONSOLE`` can open it."""
 DELAY_QUEUE = "delay"
 """The ``QueueInfo.type`` of what keeps a delayed exchange's waiting messages; its name is the exchange's."""
 

@@ -1,0 +1,103 @@
+"""Ensures that only one machine of a cluster runs a console with its own SQLite database.
+
+The cluster records that machine's address (``engine/node/console_host.py``). Another machine takes over only on
+request, because it has no database, or an outdated one, until an administrator restores a backup.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.engine.config import LOOPBACK, ClusterConfig
+from brokers.engine.control.client import ControlClient
+from brokers.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.engine.core.model.topology import CONSOLE_VHOST
+from brokers.engine.files import write_atomically
+
+DATABASE: Final = "console.sqlite3"
+WORKER_GONE_TIMEOUT_S: Final = 20.0
+"""How long the worker of a machine that was just lost may still appear to be connected."""
+CALL_TIMEOUT_S: Final = 30.0
+_POLL_INTERVAL_S: Final = 0.5
+_TAKEOVER_FILE: Final = "console-takeover"
+
+
+class ConsoleElsewhere(Exception):
+    """Another machine runs the cluster's console. The message names it and says how to move the console."""
+
+    def __init__(self, host: str) -> None:
+        super().__init__(
+            f"the cluster's console is on {host or 'another machine'}: only nodes run here. To move it here, stop "
+            "it there, run 'mqconsole console_database restore' here, and start this again"
+        )
+
+
+def is_exclusive(home: Path, database: str) -> bool:
+    """Return whether the cluster may have other machines, and this console a database that they cannot share."""
+    if database != str(home / DATABASE) or not ClusterConfig.path(home).exists():
+        return False
+    return ClusterConfig.load(home).host != LOOPBACK
+
+
+def request_takeover(home: Path) -> None:
+    """Make the next ``claim`` take the console from another machine."""
+    write_atomically(home / _TAKEOVER_FILE, b"")
+
+
+def cancel_takeover(home: Path) -> None:
+    """Withdraw the request. It must not outlive a start: this machine's database may be outdated at a later one."""
+    (home / _TAKEOVER_FILE).unlink(missing_ok=True)
+
+
+def claim(home: Path, tasks_queue: str) -> None:
+    """Record that the console runs on this machine.
+
+    Raises ``ConsoleElsewhere`` if it belongs to another machine, and ControlError if the cluster has no majority.
+    """
+    config = ClusterConfig.load(home)
+    control = ControlClient.from_config(config)
+    host = _recorded_host(config, control)
+    is_alone = len(config.here) == len(config.nodes)
+    if host != config.host and not is_alone:
+        if host and not (home / _TAKEOVER_FILE).exists():
+            raise ConsoleElsewhere(host)
+        deadline = time.monotonic() + WORKER_GONE_TIMEOUT_S
+        # The worker of an earlier release consumes in the default virtual host.
+        while any(_has_consumers(control, vhost, tasks_queue) for vhost in (CONSOLE_VHOST, "/")):
+            if time.monotonic() > deadline:
+                raise ConsoleElsewhere(host)
+            time.sleep(_POLL_INTERVAL_S)
+    _call_here(config, control, "set_console_host", {"host": config.host})
+
+
+def check(home: Path) -> None:
+    """Raise ``ConsoleElsewhere`` if another machine has taken over, and ControlError without a majority."""
+    config = ClusterConfig.load(home)
+    host = _recorded_host(config, ControlClient.from_config(config))
+    if host not in ("", config.host):
+        raise ConsoleElsewhere(host)
+
+
+def _recorded_host(config: ClusterConfig, control: ControlClient) -> str:
+    return str(_call_here(config, control, "console_host", {})["host"])
+
+
+def _call_here(config: ClusterConfig, control: ControlClient, method: str, params: dict[str, Any]) -> Any:
+    """Call a node of this machine. During a rolling upgrade, the others may not know the method."""
+    *others, last = config.here
+    for node in others:
+        with suppress(ControlError):  # The last node's error is reported.
+            return control.call(method, params, node=node.name, timeout=CALL_TIMEOUT_S)
+    return control.call(method, params, node=last.name, timeout=CALL_TIMEOUT_S)
+
+
+def _has_consumers(control: ControlClient, vhost: str, queue: str) -> bool:
+    try:
+        return bool(control.call("queue", {"vhost": vhost, "name": queue})["consumers"])
+    except ControlError as error:
+        if error.code == NOT_FOUND:
+            return False
+        raise

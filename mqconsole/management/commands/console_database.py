@@ -1,0 +1,199 @@
+"""``mqconsole console_database backup|restore|take-over``: recover the console on another machine."""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.management import call_command
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connection, transaction
+from django.utils import timezone
+
+from brokers.adapters.base import ClusterError
+from brokers.backups import console_database, deletion
+from brokers.backups.adoption import look_at, moment_of
+from brokers.backups.keys import Keys
+from brokers.backups.manifest import Manifest, read
+from brokers.backups.store import Store
+from brokers.management.common import finish
+from brokers.models import Backup, Cluster, Operation
+from brokers.operations import runner, worker
+from brokers.operations.backup import BackUp
+from brokers.shared.encrypted_fields import key_id
+from brokers.shared.translatable import gettext as _
+from brokers.supervisor import console_host
+from mqconsole.audit import chain
+
+MAX_CONSOLE_BACKUPS: Final = 24
+"""Backups made by this command that are retained. It is meant for cron, so it prunes its own backups."""
+
+
+class Command(BaseCommand):
+    """Back up the console's SQLite database, or restore it on another machine. Both need MQ_BACKUP_KEY."""
+
+    help = __doc__
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "action",
+            choices=["backup", "restore", "take-over", "keep"],
+            help="backup: back up the database and the definitions now, without messages; restore: restore "
+            "the database from MQ_BACKUPS and move the console to this machine; take-over: move the console "
+            "to this machine without restoring; keep: deprecated alias of backup",
+        )
+        parser.add_argument("name", nargs="?", help="restore: name of the backup (default: the newest)")
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        try:
+            match options["action"]:
+                case "backup":
+                    self._back_up()
+                case "keep":
+                    self._keep()
+                case "restore":
+                    self._restore(options["name"])
+                case "take-over":
+                    console_host.request_takeover(settings.MQ_HOME)
+                    self.stdout.write("The next 'mqconsole run' starts the console on this machine.")
+        except ClusterError as error:
+            raise CommandError(str(error)) from error
+
+    def _keep(self) -> None:
+        self.stderr.write("'console_database keep' is deprecated. Use 'console_database backup'.")
+        # Earlier releases exited with status 0 when there was nothing to do, and cron jobs rely on that.
+        if reason := console_database.exclusion_reason():
+            self.stderr.write(reason)
+        else:
+            self._back_up()
+
+    def _back_up(self) -> None:
+        if reason := console_database.exclusion_reason():
+            raise CommandError(reason)
+        has_database = _has_content(_database_path())
+        cluster = Cluster.objects.filter(kind=Cluster.Kind.EMBEDDED).first() if has_database else None
+        if cluster is None:
+            raise CommandError(f"{settings.MQ_HOME} has no console with an embedded cluster. Check MQ_HOME.")
+        operation = runner.order(BackUp(), cluster, {"queues": [], "console_only": True})
+        finish(self, operation, False)
+        self.stdout.write(f"The console's database is in backup {operation.params['name']} in {Store().url}.")
+        own = cluster.backups.filter(operation__params__console_only=True, completed__isnull=False)
+        for backup in own.order_by("-created")[MAX_CONSOLE_BACKUPS:]:
+            try:
+                deletion.delete(backup)
+            except ClusterError as error:
+                self.stderr.write(f"Backup {backup.name} is retained: {error}")
+
+    def _restore(self, name: str | None) -> None:
+        store, keys = Store(), Keys.load()
+        if connection.vendor != "sqlite":
+            raise CommandError("Backups contain only SQLite databases. Unset DATABASE_URL to restore one.")
+        if keys.encrypting is None:
+            raise CommandError("MQ_BACKUP_KEY is not set. Set it to the key that the backups were made with.")
+        database = _database_path()
+        if _has_content(database):
+            raise CommandError(
+                f"{database} exists. Stop the console, move {database.name}* to another directory, and try again."
+            )
+        manifest = read(store, name, keys) if name else self._find_newest(store)
+        # The database appears last and atomically, so a failed restore can be repeated.
+        with TemporaryDirectory(prefix="console-restore-", dir=database.parent) as directory:
+            staged = Path(directory) / database.name
+            secret_key = console_database.extract(store, keys, manifest, staged)
+            _install_secret_key(manifest, secret_key)
+            _prepare(staged, manifest)
+            console_host.request_takeover(settings.MQ_HOME)
+            for suffix in ("-wal", "-shm"):
+                Path(f"{database}{suffix}").unlink(missing_ok=True)
+            staged.replace(database)
+        self.stdout.write(
+            f"Restored the console's database from backup {manifest.name} "
+            f"({moment_of(manifest.ended):%Y-%m-%d %H:%M:%S} UTC). Start the console with 'mqconsole run'."
+        )
+
+    def _find_newest(self, store: Store) -> Manifest:
+        manifests = []
+        for stored in look_at(store.names()):
+            if stored.manifest is None:
+                self.stderr.write(f"Skipping {stored.name}: {stored.trouble}")
+            elif stored.manifest.console is not None:
+                manifests.append(stored.manifest)
+        if not manifests:
+            raise CommandError(
+                f"No backup in {store.url} contains the console's database. Check MQ_BACKUPS and MQ_BACKUP_KEY."
+            )
+        newest = {one.cluster_id: one for one in sorted(manifests, key=lambda one: one.ended)}
+        if len(newest) > 1:
+            names = ", ".join(one.name for one in newest.values())
+            raise CommandError(f"{store.url} has backups of several clusters. Name one of them: {names}")
+        return newest.popitem()[1]
+
+
+def _database_path() -> Path:
+    return Path(connection.settings_dict["NAME"])
+
+
+def _has_content(path: Path) -> bool:
+    """Return whether the database exists. Connecting to a missing one leaves a file without tables."""
+    if not path.exists():
+        return False
+    try:
+        return bool(connection.introspection.table_names())
+    finally:
+        connection.close()
+
+
+def _install_secret_key(manifest: Manifest, saved_key: str | None) -> None:
+    """Make sure that this console can decrypt the secrets in the restored database."""
+    assert manifest.console is not None  # noqa: S101  extract() has checked it
+    if manifest.console.key_id in map(key_id, (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)):
+        return
+    if saved_key is None:
+        raise CommandError(
+            f"Backup {manifest.name} needs the MQ_SECRET_KEY of the console that made it. Set it and try again."
+        )
+    if os.environ.get("MQ_SECRET_KEY"):
+        raise CommandError(
+            f"Backup {manifest.name} contains its own secret key. Unset MQ_SECRET_KEY and try again."
+        )
+    path: Path = settings.MQ_HOME / "secret-key"
+    # A database that was moved away to make room for this restore still needs the previous key.
+    path.replace(path.with_name(f"secret-key.replaced-{datetime.now(UTC):%Y%m%d-%H%M%S}"))
+    with path.open("x", encoding="ascii") as file:
+        file.write(saved_key + "\n")
+        file.flush()
+        os.fsync(file.fileno())
+    settings.SECRET_KEY = saved_key
+
+
+def _prepare(staged: Path, manifest: Manifest) -> None:
+    """Migrate the restored database, and stop the operations that were in progress when it was saved."""
+    live_name = connection.settings_dict["NAME"]
+    connection.close()
+    connection.settings_dict["NAME"] = str(staged)
+    try:
+        call_command("migrate", interactive=False, verbosity=0, skip_checks=True)
+        with transaction.atomic():
+            _mark_completed(manifest)
+            worker.pause_all(_("The console has moved since: see what is done, then resume or cancel this."))
+            chain.append("console.recovered", manifest.name)
+    finally:
+        connection.close()
+        connection.settings_dict["NAME"] = live_name
+
+
+def _mark_completed(manifest: Manifest) -> None:
+    """Finish the record of the backup itself, which would otherwise be deleted as a failed backup."""
+    backup = Backup.objects.select_related("operation").get(name=manifest.name)
+    backup.completed, backup.partial = moment_of(manifest.ended), manifest.partial
+    backup.messages, backup.size, backup.stored = manifest.messages, manifest.bytes, manifest.stored
+    backup.save()
+    if (operation := backup.operation) is not None:
+        operation.state, operation.progress, operation.finished = Operation.State.DONE, 100, timezone.now()
+        operation.step = operation.lease = ""
+        operation.save()

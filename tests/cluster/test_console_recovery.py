@@ -1,0 +1,92 @@
+"""``mqconsole console_database``: the console's database goes into encrypted backups and comes back elsewhere."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.programs import Programs
+
+BACKUP_KEY = "a backup key for tests alone"
+ADD_DATA = """
+from brokers.models import Cluster
+from mqconsole.people.models import User
+User.objects.create_user("night.shift")
+Cluster.objects.create(slug="prod", name="prod", kind="rabbitmq", settings={"password": "CANARY"})
+"""
+READ_DATA = """
+from brokers.models import Backup, Cluster, Operation
+from mqconsole.audit.models import Event
+from mqconsole.people.models import User
+result = [
+    User.objects.filter(username="night.shift").exists(),
+    Cluster.objects.get(slug="prod").settings["password"],
+    Backup.objects.filter(completed=None).count(),
+    Operation.objects.filter(state__in=Operation.OPEN).count(),
+    Event.objects.filter(kind="console.recovered").count(),
+]
+"""
+
+
+@pytest.fixture(scope="module")
+def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Programs]:
+    programs = Programs(tmp_path_factory.mktemp("recovery") / "home", MQ_NODES="1")
+    programs.manage("cluster", "start")
+    try:
+        programs.manage("migrate", "--verbosity", "0")
+        programs.shell(ADD_DATA)
+        yield programs
+    finally:
+        programs.close()
+
+
+def configured(console: Programs, store: Path, **env: str) -> Programs:
+    return Programs(console.home, MQ_BACKUPS=str(store), **env)
+
+
+def test_an_unencrypted_backup_does_not_contain_the_database(console: Programs, tmp_path: Path) -> None:
+    plain = configured(console, tmp_path)
+    plain.manage("backup", "create")
+    assert {path.name for path in tmp_path.glob("*/*")} == {"manifest.json", "definitions.json.zst"}
+    with pytest.raises(AssertionError, match="Set MQ_BACKUP_KEY"):
+        plain.manage("console_database", "backup")
+    assert plain.manage("console_database", "keep") == ""
+
+
+@pytest.mark.parametrize("command", [("backup", "create"), ("console_database", "keep")])
+def test_one_command_recovers_the_console(
+    console: Programs, tmp_path: Path, command: tuple[str, str]
+) -> None:
+    store = tmp_path / "store"
+    configured(console, store, MQ_BACKUP_KEY=BACKUP_KEY).manage(*command)
+    stored = b"".join(path.read_bytes() for path in store.rglob("*") if path.is_file())
+    assert (console.home / "secret-key").read_bytes().strip() not in stored
+    assert [path for path in (store, *store.rglob("*")) if path.stat().st_mode & 0o077] == []
+
+    other = Programs(tmp_path / "other", MQ_BACKUPS=str(store), MQ_BACKUP_KEY=BACKUP_KEY)
+    assert "Restored" in other.manage("console_database", "restore")
+    assert other.shell(READ_DATA) == [True, "CANARY", 0, 0, 1]
+    other.manage("audit", "verify")
+    with pytest.raises(AssertionError, match="exists"):
+        other.manage("console_database", "restore")
+
+
+def test_a_restore_needs_the_keys(console: Programs, tmp_path: Path) -> None:
+    store, secret_key = tmp_path / "store", (console.home / "secret-key").read_text().strip()
+    source = configured(console, store, MQ_BACKUP_KEY=BACKUP_KEY, MQ_SECRET_KEY=secret_key)
+    source.manage("console_database", "backup")
+    [manifest] = store.glob("*/manifest.json")
+    assert json.loads(manifest.read_bytes())["manifest"]["console"]["secret_key"] is None
+
+    def restore(**env: str) -> str:
+        other = Programs(tmp_path / "other", MQ_BACKUPS=str(store), **env)
+        return other.manage("console_database", "restore", manifest.parent.name)
+
+    with pytest.raises(AssertionError, match="another key"):
+        restore(MQ_BACKUP_KEY="another key of sufficient length")
+    with pytest.raises(AssertionError, match="needs the MQ_SECRET_KEY"):
+        restore(MQ_BACKUP_KEY=BACKUP_KEY)
+    assert "Restored" in restore(MQ_BACKUP_KEY=BACKUP_KEY, MQ_SECRET_KEY=secret_key)
