@@ -349,7 +349,7 @@ class ClusterConfig:
 
     def console_password(self) -> str:
         """With which the console signs in at the nodes as an AMQP client. Raises ConfigError."""
-        return hmac.digest(self.secret(), b"console as an AMQP client", "sha256").hex()
+        return hmac.digest(self.secret(), b"console as an AMQP client, version 2", "sha256").hex()
 
     def links(self) -> machine.Links | None:
         """What links with other machines take; None where all nodes are on this one. Raises ConfigError."""
