@@ -8,6 +8,8 @@ import os
 import time
 from collections.abc import Callable, Mapping
 
+from brokers.engine.safe_log import escape, shorten
+
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 JSON = "json"
 """The value of ``MQ_LOG_FORMAT`` that asks for it."""
@@ -36,17 +38,18 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "program": self._program,
             "process": record.process,
-            "message": record.getMessage(),
+            "message": shorten(record.getMessage()),
             **self._context(),
         }
         if record.exc_info:
-            told["exception"] = self.formatException(record.exc_info)
+            lines = self.formatException(record.exc_info).split("\n")
+            told["exception"] = "\n".join(map(shorten, lines))
         if record.stack_info:
             told["stack"] = self.formatStack(record.stack_info)
         for name, value in vars(record).items():
             if name not in _STANDARD and isinstance(value, str | int | float | bool):
                 told.setdefault(name, value)
-        return json.dumps(told, ensure_ascii=False, default=str)
+        return escape(json.dumps(told, ensure_ascii=False, default=str), json.dumps)
 
 
 def stamp(seconds: float) -> str:

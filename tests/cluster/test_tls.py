@@ -128,3 +128,36 @@ def test_other_machines_are_served_by_tls_alone(
     socket.create_connection(("127.0.0.1", port), PATIENCE).close()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((elsewhere, port), PATIENCE)
+
+
+def test_certificates_are_reloaded_without_dropping_connections(
+    authority: Authority, make_cluster: Callable[..., Cluster], tmp_path: Path
+) -> None:
+    cert, key = authority.make("/CN=127.0.0.1")
+    client_ca = tmp_path / "clients.pem"
+    client_ca.write_bytes(authority.cert.read_bytes())
+    environment = {"MQ_TLS_CERT": str(cert), "MQ_TLS_KEY": str(key), "MQ_TLS_CA": str(client_ca)}
+    cluster = make_cluster(nodes=1, env=environment).start()
+    old_client = authority.make("/CN=anna")
+    established = connect(cluster, 0, authority, old_client, external=False)
+    successor = Authority(tmp_path / "successor")
+    new_cert, new_key = successor.make("/CN=127.0.0.1")
+
+    def write(path: Path, data: bytes, message: str) -> None:
+        count = cluster.log_path("node1").read_text().count(message)
+        path.with_suffix(".new").write_bytes(data)
+        path.with_suffix(".new").replace(path)
+        cluster.wait_for(lambda: cluster.log_path("node1").read_text().count(message) > count, message)
+
+    for truncated_or_mismatched in (new_cert.read_bytes()[:500], new_cert.read_bytes()):
+        write(cert, truncated_or_mismatched, "Keeping the previous TLS certificate")
+        connect(cluster, 0, authority, old_client, external=False).close()
+    write(key, new_key.read_bytes(), "Reloaded the TLS certificate")
+    connect(cluster, 0, successor, old_client, external=False).close()
+
+    write(client_ca, successor.cert.read_bytes(), "Reloaded the TLS certificate")
+    connect(cluster, 0, successor, successor.make("/CN=anna"), external=False).close()
+    with pytest.raises((ssl.SSLError, pika.exceptions.AMQPConnectionError)):
+        connect(cluster, 0, successor, old_client, external=False)
+    assert established.channel().is_open
+    established.close()

@@ -79,6 +79,8 @@ class ServerHandshake:
         Raises ControlError (``auth``, ``version``, ``bad-request``) when the client has not proved itself;
         send ``refusal(error)`` and close.
         """
+        if len(line) > MAX_HANDSHAKE_LINE:
+            raise auth_failed(f"a handshake line is longer than {MAX_HANDSHAKE_LINE} bytes")
         message = decode(line)
         check_version(message)
         _check_role(message, self._role)
@@ -208,7 +210,10 @@ def _transcript(
 
 
 def _digest(hello: dict[str, Any]) -> bytes:
-    canonical = json.dumps(hello, sort_keys=True, separators=(",", ":")).encode()
+    try:
+        canonical = json.dumps(hello, sort_keys=True, separators=(",", ":")).encode()
+    except RecursionError:
+        raise auth_failed("the handshake's 'hello' is nested too deeply") from None
     return hashlib.sha256(canonical).digest()
 
 

@@ -8,10 +8,12 @@ import logging
 import secrets
 import socket
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any, Final, Protocol
 
 from brokers.engine import machine
 from brokers.engine.control import auth
+from brokers.engine.control.gate import Admission, Gate
 from brokers.engine.control.protocol import (
     JOIN,
     VERSION,
@@ -26,10 +28,10 @@ from brokers.engine.control.protocol import (
     encode_rows,
     too_busy,
 )
+from brokers.engine.safe_log import unauthenticated_log
 
 MAX_CONNECTIONS: Final = 256
-MAX_STRANGERS: Final = 32
-"""Connections from machines that the cluster doesn't know; so many of them can't keep out those that it does."""
+"""Authenticated connections. The gate limits the others."""
 MAX_CALLS: Final = 64
 """Calls of one connection under way at once; the next is read when one is done."""
 KEEPALIVE: Final = 2.0
@@ -89,17 +91,18 @@ class ControlServer:
         self._send_timeout = send_timeout
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
-        self._strangers = 0
+        self._gate = Gate.for_cluster_port("control")
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen; gives the address (port 0 picks a free one). Raises OSError when the port is taken."""
-        secured = self._links.server if self._links is not None else None
-        within = self._handshake_timeout if secured is not None else None
-        self._server = await asyncio.start_server(
-            self.serve, host, port, ssl=secured, ssl_handshake_timeout=within
-        )
+        links = self._links
+        tls = None if links is None else lambda: links.server
+        self._server = await self._gate.listen(self._accept, host, port, tls)
         name = self._server.sockets[0].getsockname()
         return str(name[0]), int(name[1])
+
+    def _accept(self, admission: Admission) -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), partial(self._serve, admission))
 
     async def close(self) -> None:
         """Stop listening and end all sessions, telling watchers that this is the end."""
@@ -111,23 +114,25 @@ class ControlServer:
         if self._server is not None:
             await self._server.wait_closed()
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(
+        self, admission: Admission, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         """One client's session, from its first byte to its last."""
         task = asyncio.current_task()
         if task is None:
-            raise RuntimeError("ControlServer.serve runs as a task of its own")
+            raise RuntimeError("ControlServer._serve runs as a task of its own")
         self._sessions.add(task)
-        # Who reads nothing would keep its place, and all answers that wait for it, for ever.
-        writer.get_extra_info("socket").setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._send_timeout * 1000)
-        )
         stream = LineStream(reader, writer)
-        stranger = not self._knows(stream)
-        self._strangers += stranger
         try:
-            await self._session(stream, stranger)
+            if writer.is_closing():
+                return
+            # Who reads nothing would keep its place, and all answers that wait for it, for ever.
+            writer.get_extra_info("socket").setsockopt(
+                socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._send_timeout * 1000)
+            )
+            await self._session(stream, admission)
         except ControlError as error:
-            _log.warning("control: closing the connection of %s: %s", stream.peer, error)
+            unauthenticated_log.warning("control: closing the connection of %s: %s", stream.peer, error)
         except (EOFError, OSError):
             # The client left; what it had under way is cancelled and nobody waits for an answer.
             pass
@@ -136,21 +141,16 @@ class ControlServer:
             pass
         finally:
             self._sessions.discard(task)
-            self._strangers -= stranger
             await stream.close(_FAREWELL)
+            admission.release()
 
     def _knows(self, stream: LineStream) -> bool:
         """Whether the client's machine is one of the cluster's, now."""
         return self._links is None or stream.certificate in self._links.known
 
-    async def _session(self, stream: LineStream, stranger: bool) -> None:
-        count, most = (
-            (self._strangers, MAX_STRANGERS)
-            if stranger
-            else (len(self._sessions) - self._strangers, MAX_CONNECTIONS)
-        )
-        if count > most:
-            error = too_busy(f"the node has {most} control connections, its limit")
+    async def _session(self, stream: LineStream, admission: Admission) -> None:
+        if self._gate.open_count - self._gate.pending_count >= MAX_CONNECTIONS:
+            error = too_busy(f"the node has {MAX_CONNECTIONS} control connections, its limit")
             await stream.write_line(auth.ServerHandshake.refusal(error))
             raise error
         client = await auth.serve_handshake(
@@ -159,6 +159,7 @@ class ControlServer:
         invitation = client.get("invitation")
         if invitation is None:
             self._check(stream)
+            admission.authenticated()
         slots = asyncio.Semaphore(MAX_CALLS)
         calls: set[asyncio.Task[None]] = set()
         try:

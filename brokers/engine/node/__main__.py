@@ -23,6 +23,7 @@ from brokers.engine.control.server import ControlServer
 from brokers.engine.json_log import JsonFormatter, is_wanted
 from brokers.engine.node.api import NodeApi
 from brokers.engine.node.node import Node
+from brokers.engine.safe_log import LineFormatter, RateLimit
 from brokers.engine.storage.errors import StorageError
 
 _log = logging.getLogger("brokers.engine.node")
@@ -37,9 +38,10 @@ def main() -> int:
     options = parser.parse_args()
     os.umask(0o077)
     handler = logging.StreamHandler(sys.stderr)
-    line = logging.Formatter(f"%(asctime)s {options.name} %(levelname)s %(name)s: %(message)s")
+    line = LineFormatter(f"%(asctime)s {options.name} %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(JsonFormatter(options.name) if is_wanted() else line)
     logging.basicConfig(level=options.log_level, handlers=[handler])
+    logging.getLogger("asyncio").addFilter(RateLimit())  # It reports protocol errors of any client.
     try:
         config = ClusterConfig.load(options.home)
         me = config.node(options.name)

@@ -34,6 +34,7 @@ from brokers.engine.node.replay import Holds, ReplayApi
 from brokers.engine.node.scrub import Scrub, digest
 from brokers.engine.node.surplus_replicas import SurplusReplicas
 from brokers.engine.node.survey import SurveyApi
+from brokers.engine.node.tls import RELOAD_INTERVAL_S
 from brokers.engine.node.topology_api import TopologyApi
 from brokers.engine.node.view import ClusterRows
 
@@ -89,6 +90,8 @@ class NodeApi(Api):
             tasks.create_task(_again_and_again(self._nodes.check, 0.5))
             tasks.create_task(_again_and_again(self._scrub.check, 0.5))
             tasks.create_task(_again_and_again(self._surplus.check, 2.0))
+            if self._node.tls is not None:
+                tasks.create_task(_again_and_again(self._node.tls.reload, RELOAD_INTERVAL_S))
 
     # -- methods --------------------------------------------------------------------------------------
 

@@ -16,9 +16,11 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, cast
 
+from brokers.engine.control.gate import Admission, Gate
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.constants import ConnectionSettings
 from brokers.engine.node.alarms import setting
+from brokers.engine.safe_log import unauthenticated_log
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
@@ -36,6 +38,9 @@ LINGER = 3.0
 """Seconds that a client has to take the last words and close its side (RabbitMQ has 30)."""
 
 MAX_CONNECTIONS = 20_000
+MAX_HANDSHAKES_PER_ADDRESS = 4096
+"""High enough for the clients behind one NAT or proxy to reconnect all at once."""
+MAX_UNAUTHENTICATED_BYTES = 64 << 10
 
 _log = logging.getLogger(__name__)
 
@@ -43,12 +48,12 @@ _log = logging.getLogger(__name__)
 class AmqpSocket(asyncio.Protocol):
     """The socket of one client."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, admission: Admission) -> None:
         self._node = node
+        self._admission = admission
         self._transport: asyncio.Transport | None = None
         self._paused = False
         self.connection: Connection
-        """There unless the node has too many: it knows no socket without one, and such a one is told nothing."""
         self._full = False
         """The transport wants no more."""
         self._late: deque[bytes | memoryview] = deque()
@@ -62,11 +67,7 @@ class AmqpSocket(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(high=WRITE_HIGH)
-        if len(self._node.sockets) >= self._node.max_connections:
-            _log.error("connection refused: this node has %d, as many as it may", len(self._node.sockets))
-            transport.abort()
-            return
-        peer = transport.get_extra_info("peername") or ("?", 0)
+        peer = transport.get_extra_info("peername") or ("0.0.0.0", 0)  # noqa: S104  The client has left.
         mine = transport.get_extra_info("sockname") or ("?", 0)
         self.connection = connection = Connection(
             self._node.broker,
@@ -77,14 +78,13 @@ class AmqpSocket(asyncio.Protocol):
             now=self._node.awake(),
         )
         if connection.tls and self._node.tls is not None:
-            connection.certified = self._node.tls.user_of(transport.get_extra_info("peercert"))
+            connection.certified = self._node.tls.settings.user_of(transport.get_extra_info("peercert"))
         connection.wake = self._wake
         connection.report = self._report
         self.id = self._node.socket_opened(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self.id:
-            return  # one too many
+        self._admission.release()
         self._transport = None
         if self._parting is not None:
             self._parting.cancel()
@@ -98,14 +98,18 @@ class AmqpSocket(asyncio.Protocol):
         # No circles: a node that meets many short connections must not wait for the garbage collector.
         self.connection.wake = _nobody
         self.connection.report = _report
-        _log.info("connection %s of %s ended: %s", self.id, self.connection.peer, self.connection.reason)
+        log = _log if self.connection.user else unauthenticated_log
+        log.info("connection %s of %s ended: %s", self.id, self.connection.peer, self.connection.reason)
 
     def data_received(self, data: bytes) -> None:
-        self.connection.counts.received += len(data)
+        connection = self.connection
+        connection.counts.received += len(data)
         try:
-            self.connection.receive(data, self._node.awake())
+            connection.receive(data, self._node.awake())
+            if not connection.user and connection.counts.received > MAX_UNAUTHENTICATED_BYTES:
+                connection.end(f"more than {MAX_UNAUTHENTICATED_BYTES} bytes before authentication")
         except Exception as defect:
-            self.connection.broke(defect)
+            connection.broke(defect)
         self._wake()
 
     def tick(self) -> None:
@@ -120,7 +124,8 @@ class AmqpSocket(asyncio.Protocol):
         )
 
     def _report(self, defect: Exception) -> None:
-        _log.error("connection %s of %s closed", self.id, self.connection.peer, exc_info=defect)
+        log = _log if self.connection.user else unauthenticated_log
+        log.error("connection %s of %s closed", self.id, self.connection.peer, exc_info=defect)
 
     def _wake(self) -> None:
         self._node.socket_dirty(self)
@@ -144,6 +149,8 @@ class AmqpSocket(asyncio.Protocol):
         connection, transport = self.connection, self._transport
         if transport is None:
             return
+        if connection.user:
+            self._admission.authenticated()
         output = connection.take_output()
         if output:
             size = sum(map(len, output))
@@ -268,6 +275,12 @@ def max_connections() -> int:
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     default = MAX_CONNECTIONS if descriptors < 0 else max(1, min(MAX_CONNECTIONS, descriptors * 4 // 5))
     return setting("MQ_MAX_CONNECTIONS", default, "connections")
+
+
+def amqp_gate(max_open: int) -> Gate:
+    """Return the gate that the AMQP and AMQPS ports share."""
+    per_address = setting("MQ_MAX_HANDSHAKES_PER_ADDRESS", MAX_HANDSHAKES_PER_ADDRESS, "connections")
+    return Gate("AMQP", 2 * per_address, per_address, max_open)
 
 
 def connection_settings() -> ConnectionSettings:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import logging
 import secrets
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,14 +16,13 @@ from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.model.authorize import CONSOLE
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.passwords import NOBODY, verify_password
-from brokers.engine.core.model.throttle import LoginThrottle
+from brokers.engine.core.model.throttle import LoginThrottle, source_of
+from brokers.engine.safe_log import unauthenticated_log
 
 LOOPBACK_USERS = frozenset({"guest", CONSOLE})
 MAX_VERIFIED = 10_000
 
 Done = Callable[[AmqpError | None], None]
-
-_log = logging.getLogger(__name__)
 
 
 class Logins:
@@ -39,6 +38,8 @@ class Logins:
         self.failed = 0
         self._throttle = LoginThrottle()
         self._verified: dict[str, bytes] = {}
+        self._hashes_in_flight: Counter[str] = Counter()
+        """By source."""
         self._verify_key = secrets.token_bytes(32)
         self._hashing = ThreadPoolExecutor(1, "password")
         """One thread: a hash takes 16 MiB, and strangers must not multiply that."""
@@ -56,13 +57,13 @@ class Logins:
             else:
                 self._refuse(connection, user, "not the console", done)
             return
-        wait = self._throttle.begin(user, _address(connection), self._loop.time())
-        if wait is None:
-            self._refuse(connection, user, "too many failed attempts", done)
-        elif wait:
-            self._loop.call_later(wait, self._look, connection, user, password, done)
+        if connection.mechanism == EXTERNAL:
+            if user in self._metadata.state.users:
+                done(None)
+            else:
+                self._refuse(connection, user, "no such user", done)
         else:
-            self._look(connection, user, password, done)
+            self._check_password(connection, user, password, done)
 
     def _counted(self, done: Done) -> Done:
         def counted(error: AmqpError | None) -> None:
@@ -74,48 +75,66 @@ class Logins:
 
         return counted
 
-    def _look(self, connection: Connection, user: str, password: str, done: Done) -> None:
-        known = self._metadata.state.users.get(user)
-        if connection.mechanism == EXTERNAL:
-            if known is not None:
-                done(None)
-            else:
-                self._fail(connection, user, "no such user", done)
+    def _check_password(self, connection: Connection, user: str, password: str, done: Done) -> None:
+        source, started = _source(connection), self._loop.time()
+        if self._throttle.delay(user, source, started) is None:
+            self._refuse(connection, user, "too many failed attempts", done)
             return
+        known = self._metadata.state.users.get(user)
         stored = known.password_hash if known is not None and known.password_hash else NOBODY
         given = f"{user}\0{stored}\0{password}".encode("utf-8", "surrogateescape")
         proof = hmac.digest(self._verify_key, given, "sha256")
-        if hmac.compare_digest(self._verified.get(user, b""), proof):
-            self._throttle.succeeded(user, _address(connection))
-            done(None)
-            return
+
+        def is_cached() -> bool:
+            return hmac.compare_digest(self._verified.get(user, b""), proof)
+
+        def verify() -> bool:
+            # A source that was blocked in the meantime must not keep the thread from other sources.
+            is_blocked = self._throttle.delay(user, source, started) is None
+            return is_cached() or (not is_blocked and verify_password(password, stored))
+
+        def conclude(is_correct: bool) -> None:
+            wait = self._throttle.record(user, source, self._loop.time(), is_correct=is_correct)
+            if wait is None:
+                self._refuse(connection, user, "too many failed attempts", done)
+            elif wait:
+                self._loop.call_later(wait, answer, is_correct)
+            else:
+                answer(is_correct)
+
+        def answer(is_correct: bool) -> None:
+            # The user may have been deleted or given another password since the check.
+            current = self._metadata.state.users.get(user)
+            if is_correct and current is not None and current.password_hash == stored:
+                done(None)
+            else:
+                self._refuse(connection, user, "wrong user or password", done)
 
         def verified(future: asyncio.Future[bool]) -> None:
+            self._hashes_in_flight[source] -= 1
+            if not self._hashes_in_flight[source]:
+                del self._hashes_in_flight[source]
             error = future.exception()
             if error is not None:
-                _log.error("password hash of %r cannot be checked: %s", user, error)
-            if error is None and future.result():
+                unauthenticated_log.error("password hash of %r cannot be checked: %s", user, error)
+            is_correct = error is None and future.result()
+            if is_correct:
                 if len(self._verified) >= MAX_VERIFIED:
                     self._verified.clear()
                 self._verified[user] = proof
-                self._throttle.succeeded(user, _address(connection))
-                done(None)
-            else:
-                self._fail(connection, user, "wrong user or password", done)
+            conclude(is_correct)
 
-        self._loop.run_in_executor(self._hashing, verify_password, password, stored).add_done_callback(
-            verified
-        )
-
-    def _fail(self, connection: Connection, user: str, why: str, done: Done) -> None:
-        self._throttle.failed(user, _address(connection), self._loop.time())
-        self._refuse(connection, user, why, done)
+        # In a burst of guesses, the correct one must not overtake the failures that would have blocked it.
+        if source not in self._hashes_in_flight and is_cached():
+            conclude(True)
+        else:
+            self._hashes_in_flight[source] += 1
+            self._loop.run_in_executor(self._hashing, verify).add_done_callback(verified)
 
     def _refuse(self, connection: Connection, user: str, why: str, done: Done) -> None:
-        _log.warning("login of %r from %s refused: %s", user, connection.peer, why)
+        unauthenticated_log.warning("login of %.255r from %s refused: %s", user, connection.peer, why)
         done(errors.login_refused(connection.mechanism))
 
 
-def _address(connection: Connection) -> str:
-    """The client's address without its port."""
-    return connection.peer.partition(" -> ")[0].rpartition(":")[0]
+def _source(connection: Connection) -> str:
+    return source_of(connection.peer.partition(" -> ")[0].rpartition(":")[0])

@@ -42,7 +42,13 @@ from brokers.engine.node.delays import Delays
 from brokers.engine.node.draining import hand_over
 from brokers.engine.node.firehose import TRACE_EXCHANGE, trace_exchange
 from brokers.engine.node.isolation import Isolation
-from brokers.engine.node.listener import AmqpSocket, connection_settings, listening_hosts, max_connections
+from brokers.engine.node.listener import (
+    AmqpSocket,
+    amqp_gate,
+    connection_settings,
+    listening_hosts,
+    max_connections,
+)
 from brokers.engine.node.lost_nodes import LostNodes
 from brokers.engine.node.machines import Machines
 from brokers.engine.node.membership import Memberships, founders
@@ -63,7 +69,7 @@ from brokers.engine.node.queues import Queues
 from brokers.engine.node.replication import Replication
 from brokers.engine.node.replies import Replies
 from brokers.engine.node.snapshots import Compaction, Snapshots
-from brokers.engine.node.tls import HANDSHAKE_TIMEOUT, from_environment
+from brokers.engine.node.tls import TlsCertificates, from_environment
 from brokers.engine.storage.errors import LogFull
 from brokers.engine.storage.witness import Witness
 
@@ -97,10 +103,10 @@ class Node:
             frame_max = self.connection_settings.handshake_frame_max + oauth_settings.MAX_TOKEN_BYTES
             self.connection_settings = replace(self.connection_settings, handshake_frame_max=frame_max)
         self.max_connections = max_connections()
-        self.tls = from_environment(config, me)
+        tls_settings = from_environment(config, me)
+        self.tls = None if tls_settings is None else TlsCertificates(tls_settings)
+        self._gate = amqp_gate(self.max_connections)
         self.listening = listening.from_environment(config.host)
-        if self.tls is not None:
-            self.tls.context()  # what is wrong with its files is to be known now
         self.links = config.links()
         self._zone = named_zone()
         self._servers: list[asyncio.Server] = []
@@ -215,21 +221,13 @@ class Node:
         self.wake()
         await self._join()
         hosts = listening_hosts(self.listening.plain, self.me.amqp)
-        server = await self.loop.create_server(lambda: AmqpSocket(self), hosts, self.me.amqp)
-        self._servers = [server]
+        accept = partial(AmqpSocket, self)
+        self._servers = [await self._gate.listen(accept, hosts, self.me.amqp)]
         if self.tls is not None:
-            secured = listening_hosts(self.listening.tls, self.tls.port)
-            self._servers.append(
-                await self.loop.create_server(
-                    lambda: AmqpSocket(self),
-                    secured,
-                    self.tls.port,
-                    ssl=self.tls.context(),
-                    ssl_handshake_timeout=HANDSHAKE_TIMEOUT,
-                )
-            )
-            served = " and ".join(secured)
-            _log.info("%s serves AMQP over TLS on %s, port %s", self.me.name, served, self.tls.port)
+            port = self.tls.settings.port
+            secured = listening_hosts(self.listening.tls, port)
+            self._servers.append(await self._gate.listen(accept, secured, port, self.tls.context))
+            _log.info("%s serves AMQP over TLS on %s, port %s", self.me.name, " and ".join(secured), port)
         self.clock.in_use = True
         self.ready.set()
         _log.info("%s serves AMQP on %s, port %s", self.me.name, " and ".join(hosts), self.me.amqp)

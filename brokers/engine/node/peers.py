@@ -22,10 +22,12 @@ from typing import Any, Final, cast
 from brokers.engine import machine
 from brokers.engine.config import NodeConfig
 from brokers.engine.control import auth
+from brokers.engine.control.gate import Admission, Gate
 from brokers.engine.control.protocol import ControlError, auth_failed
 from brokers.engine.core.peer_stream import Inbox, Outbox
 from brokers.engine.node.clocks import SteadyClock
 from brokers.engine.node.relay import Relay, Route, Tunnel
+from brokers.engine.safe_log import unauthenticated_log
 from brokers.engine.storage.witness import NOTHING, Position, Witness
 
 RAFT, SESSION, JSON, METADATA, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = range(11)
@@ -72,8 +74,9 @@ _log = logging.getLogger(__name__)
 class PeerLink(asyncio.Protocol):
     """One connection to a peer, from the handshake on."""
 
-    def __init__(self, peers: Peers, expected: int | None) -> None:
+    def __init__(self, peers: Peers, expected: int | None, admission: Admission | None = None) -> None:
         self._peers = peers
+        self._admission = admission
         self._expected = expected
         """The node that was dialled; None when the peer dialled us."""
         self._handshake: auth.ClientHandshake | auth.ServerHandshake | None = None
@@ -113,6 +116,8 @@ class PeerLink(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
         self._timer.cancel()
+        if self._admission is not None:
+            self._admission.release()
         self._peers.lost(self)
 
     def data_received(self, data: bytes) -> None:
@@ -188,6 +193,8 @@ class PeerLink(asyncio.Protocol):
     def _authenticated(self, hello: dict[str, Any]) -> None:
         self._handshake = None
         self._timer.cancel()
+        if self._admission is not None:
+            self._admission.authenticated()
         self.node, self.boot = int(hello["id"]), int(hello["boot"])
         self.newest = _newest(hello)
         self._peers.learn(hello)
@@ -195,13 +202,15 @@ class PeerLink(asyncio.Protocol):
 
     def _too_slow(self) -> None:
         self.fail(f"no handshake within {auth.HANDSHAKE_TIMEOUT:g} s")
+        self.transport.abort()  # A graceful TLS shutdown would wait for the client.
 
     def fail(self, why: str) -> None:
         """Close because of ``why``."""
-        if why != self._peers.complaint:
+        if why != self._peers.complaint and not self.closed:
             self._peers.complaint = why
             where = self.transport.get_extra_info("peername")
-            _log.warning("peer link %s of %s closed: %s", where, self.node or self._expected, why)
+            log = _log if self.node else unauthenticated_log
+            log.warning("peer link %s of %s closed: %s", where, self.node or self._expected, why)
         self.close()
 
     def close(self) -> None:
@@ -344,14 +353,12 @@ class Peers:
     async def start(self, others: Iterable[NodeConfig]) -> None:
         """Listen, and dial every node with a lower id until the end."""
         self.follow(others)
-        loop = asyncio.get_running_loop()
-        tls = self._tls.server if self._tls is not None else None
-        self._server = await loop.create_server(
-            lambda: PeerLink(self, None),
+        links = self._tls
+        self._server = await Gate.for_cluster_port("peer").listen(
+            lambda admission: PeerLink(self, None, admission),
             self._me.host,
             self._me.peer,
-            ssl=tls,
-            ssl_handshake_timeout=auth.HANDSHAKE_TIMEOUT if tls is not None else None,
+            None if links is None else lambda: links.server,
         )
 
     def follow(self, others: Iterable[NodeConfig]) -> None:

@@ -15,7 +15,6 @@ from brokers.engine.core.model.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.node.alarms import resident_bytes
 from brokers.engine.node.listening import client_address
 from brokers.engine.node.queue_replicas import TransientHost
-from brokers.engine.node.tls import valid_until
 
 if TYPE_CHECKING:
     from brokers.engine.node.node import Node
@@ -107,8 +106,6 @@ class Statistics:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.usage = UsageMeter(node)
-        # Clients get the certificate that was there when the node started.
-        self._valid_until = None if node.tls is None else valid_until(node.tls.cert)
 
     def node_row(self) -> Row:
         """The row of this node, and what others need to measure theirs by: its clock, its disk."""
@@ -125,7 +122,7 @@ class Statistics:
         in_memory = len(node.service.metadata.state.queues_at(node.me.id))
         clients = [connection for connection in node.broker.connections if connection.vhost != CONSOLE_VHOST]
         channels = [channel for connection in clients for channel in connection.channels.values()]
-        days = None if self._valid_until is None else round((self._valid_until - time.time()) / 86_400, 2)
+        days = None if node.tls is None else round((node.tls.valid_until - time.time()) / 86_400, 2)
         row = row_of(
             rows.Node,
             id=node.me.id,

@@ -8,17 +8,17 @@ certificate may log in as the user that names, by the SASL mechanism EXTERNAL: `
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import os
 import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig
 
-HANDSHAKE_TIMEOUT = 5.0
-"""Seconds that a client has for the TLS handshake."""
+RELOAD_INTERVAL_S = 2.0
 
 _VERIFY = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
 _DISTINGUISHED, _COMMON = "distinguished_name", "common_name"
@@ -44,6 +44,8 @@ _SHORT = {
 
 Subject = Sequence[Sequence[tuple[str, str]]]
 
+_log = logging.getLogger(__name__)
+
 
 @dataclass(frozen=True, slots=True)
 class TlsSettings:
@@ -61,7 +63,8 @@ class TlsSettings:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         try:
-            context.load_cert_chain(self.cert, self.key)
+            # Without a password, OpenSSL would prompt for that of an encrypted key.
+            context.load_cert_chain(self.cert, self.key, password=b"")
             if self.ca is not None:
                 context.load_verify_locations(self.ca)
         except (OSError, ssl.SSLError) as error:
@@ -78,6 +81,51 @@ class TlsSettings:
         if not isinstance(subject, tuple):
             return ""
         return common_name(subject) if self.login_from == _COMMON else distinguished_name(subject)
+
+
+class TlsCertificates:
+    """The certificate and client CA for new connections. Raises ``ConfigError`` if the files cannot be used."""
+
+    def __init__(self, settings: TlsSettings) -> None:
+        self.settings = settings
+        self._contents = self._read()
+        self._context, self.valid_until = self._load()
+
+    def context(self) -> ssl.SSLContext:
+        return self._context
+
+    async def reload(self) -> None:
+        """Load the files if they have changed. If they cannot be used, log an error and keep the old ones.
+
+        A new context has new session keys, so a client of a removed CA cannot resume its TLS session.
+        """
+        contents = await asyncio.to_thread(self._read)
+        if contents == self._contents:
+            return
+        self._contents = contents
+        try:
+            self._context, self.valid_until = await asyncio.to_thread(self._load)
+        except ConfigError as error:
+            _log.error("Keeping the previous TLS certificate, because %s", error)
+        else:
+            _log.info("Reloaded the TLS certificate from %s", self.settings.cert)
+
+    def _read(self) -> list[bytes | str]:
+        """Return each file's contents or error. Timestamps would miss a replaced symlink or a fixed permission."""
+        contents: list[bytes | str] = []
+        for path in filter(None, (self.settings.cert, self.settings.key, self.settings.ca)):
+            try:
+                contents.append(path.read_bytes())
+            except OSError as error:
+                contents.append(str(error))
+        return contents
+
+    def _load(self) -> tuple[ssl.SSLContext, float]:
+        context = self.settings.context()
+        try:
+            return context, valid_until(self.settings.cert)
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"MQ_TLS_CERT ({self.settings.cert}) cannot be read: {error}") from error
 
 
 def tls_settings(config: ClusterConfig, me: NodeConfig, environment: Mapping[str, str]) -> TlsSettings | None:
@@ -113,7 +161,7 @@ def tls_settings(config: ClusterConfig, me: NodeConfig, environment: Mapping[str
 
 def _port(config: ClusterConfig, me: NodeConfig, base: str) -> int:
     here = [node for node in config.nodes if node.host == me.host]
-    place = here.index(me)
+    place = [node.id for node in here].index(me.id)
     if base and not (base.isascii() and base.isdigit()):
         raise ConfigError(f"MQ_AMQPS_PORT must be a port, not {base!r}")
     port = int(base) + place if base else here[0].amqp - 1 - place
@@ -147,7 +195,6 @@ def _escape(value: str) -> str:
     return escaped
 
 
-@cache
 def valid_until(cert: Path) -> float:
     """Until when a certificate is valid, in seconds since 1970. Raises ``OSError`` and ``ValueError`` for none."""
     # Only nodes that serve TLS take the time and memory that the import does.

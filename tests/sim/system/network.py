@@ -90,6 +90,9 @@ class Endpoint(asyncio.Transport):
             self._full = False
             self.protocol.resume_writing()
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self.protocol = protocol
+
     def get_write_buffer_size(self) -> int:
         return max(0, self._unread - KERNEL)
 

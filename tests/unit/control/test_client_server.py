@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import socket
 import ssl
 import threading
@@ -14,7 +13,7 @@ from typing import Any
 import pytest
 
 from brokers.engine import machine
-from brokers.engine.control import auth, client, server
+from brokers.engine.control import auth, client, gate, server
 from brokers.engine.control.client import ControlClient, Endpoint, watch
 from brokers.engine.control.protocol import ControlError, LineStream
 from tests.patience import PATIENCE
@@ -405,7 +404,7 @@ def test_strangers_do_not_keep_out_those_who_are_known(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
-    monkeypatch.setattr(server, "MAX_STRANGERS", 2)
+    monkeypatch.setattr(gate, "MAX_CLUSTER_HANDSHAKES", 4)
 
     async def scenario() -> None:
         links = machine.Links(tmp_path, {machine.certificate(tmp_path)})
@@ -413,9 +412,8 @@ def test_strangers_do_not_keep_out_those_who_are_known(
         anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
         async with Served("node1", links=links) as served:
             where = served.endpoint.host, served.endpoint.port
-            strangers = [await asyncio.open_connection(*where, ssl=anybody) for _ in range(3)]
-            greetings = [json.loads(await reader.readline()) for reader, _ in strangers]
-            assert ["error" in greeting for greeting in greetings] == [False, False, True]
+            strangers = [await asyncio.open_connection(*where, ssl=tls) for tls in (None, anybody, anybody)]
+            assert await strangers[0][0].read() == b"", "a connection counts before its TLS handshake"
             assert await Caller([served.endpoint], SECRET, links.client).ask("ping")
             for _, writer in strangers:
                 writer.close()

@@ -44,7 +44,9 @@ class Client(asyncio.Transport):
     def __init__(self, node: Node) -> None:
         super().__init__({"peername": ("127.0.0.1", 5)})
         self.received: list[m.Method] = []
-        self.socket = AmqpSocket(node)
+        admission = node._gate.admit("127.0.0.1", self.abort)
+        assert admission is not None
+        self.socket = AmqpSocket(node, admission)
         self.socket.connection_made(self)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

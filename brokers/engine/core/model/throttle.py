@@ -1,93 +1,103 @@
-"""Failed logins slow further ones down: per user and per address, longer with every failure, up to a limit.
+"""Slows down password guessing per source address.
 
-A few failures are free (people mistype, programs start with old settings). After those the next attempt has
-to wait, and attempts made meanwhile queue up behind it, so that guessing in parallel is no faster. Who would
-wait too long is refused at once. A user known to log in from an address is not held up there by what others
-do to the user's name elsewhere.
+Failures count only against the source that caused them, so a stranger cannot lock a user out by name. Within a
+source they are counted per user, because one misconfigured application must not block the others behind the same
+NAT. A successful login never resets a count: a guesser could otherwise hide behind the logins of any valid account.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass
+from ipaddress import IPv6Address, IPv6Network, ip_address
 
-FREE = 5
-"""Failures without consequences."""
-FIRST = 0.25
-"""Seconds to wait after the first failure that has some; each further one doubles it."""
-LONGEST = 4.0
-PATIENCE = 8.0
-"""Seconds of waiting above which an attempt is refused at once; a handshake may take 10."""
-FORGET = 300.0
-"""Seconds after which a failure is forgotten."""
+FREE_FAILURES = 5
+FIRST_DELAY_S = 0.25
+"""The delay after ``FREE_FAILURES``. Each further failure doubles it."""
+MAX_DELAY_S = 4.0
+MAX_WAIT_S = 8.0
+"""An attempt that would wait longer is refused. The handshake times out after 10 s."""
+FORGET_AFTER_S = 300.0
+MAX_USERS_PER_SOURCE = 3
+"""Further user names share one count, which limits guessing across many accounts."""
 MAX_KEYS = 10_000
-"""Users and addresses remembered; the ones unheard of for longest go first."""
+"""The size of each table. The least recently used entry is evicted first."""
+MAX_NAME_CHARS = 255
+
+
+def source_of(host: str) -> str:
+    """Return the unit that limits apply to: an IPv4 address, or the /64 that a single IPv6 host usually owns."""
+    if ":" not in host:
+        return host
+    address = ip_address(host.partition("%")[0])
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
+    return str(IPv6Network((int(address), 64), strict=False))
 
 
 @dataclass(slots=True)
 class _Failures:
     count: int = 0
-    last: float = 0.0
     free_at: float = 0.0
-    """When the next attempt may be made."""
+    """When the next attempt may be answered."""
 
-    @property
-    def penalty(self) -> float:
-        over = self.count - FREE
-        return 0.0 if over < 0 else min(LONGEST, FIRST * 2.0 ** min(over, 16))
+    def has_expired(self, now: float) -> bool:
+        return now - self.free_at > FORGET_AFTER_S
 
 
 class LoginThrottle:
-    """``now`` is monotonic seconds throughout."""
+    """``source`` is a result of ``source_of``, and ``now`` is in monotonic seconds."""
 
     def __init__(self) -> None:
-        self._failures: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
-        self._good: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._sources: OrderedDict[str, dict[str | None, _Failures]] = OrderedDict()
+        """Failures by source and user. The key None holds the shared count."""
+        self._regulars: OrderedDict[tuple[str, str], _Failures] = OrderedDict()
+        """Users who have logged in from a source keep a count of their own there."""
 
-    def begin(self, user: str, address: str, now: float) -> float | None:
-        """Somebody at ``address`` wants to log in as ``user``: seconds to wait before the password is looked
-        at, or None for a refusal without a look."""
-        held = [
-            found
-            for key in self._keys(user, address)
-            if (found := self._known(key, now)) is not None and found.penalty
-        ]
-        wait = max((max(0.0, found.free_at - now) for found in held), default=0.0)
-        if wait > PATIENCE:
+    def delay(self, user: str, source: str, now: float) -> float | None:
+        """Return the seconds for which an answer has to be withheld, or None to refuse the attempt.
+
+        Changes nothing, so another thread may call it.
+        """
+        user = user[:MAX_NAME_CHARS]
+        by_user = self._sources.get(source, {})
+        failures = self._regulars.get((user, source)) or by_user.get(user) or by_user.get(None)
+        wait = 0.0 if failures is None else max(0.0, failures.free_at - now)
+        return wait if wait <= MAX_WAIT_S else None
+
+    def record(self, user: str, source: str, now: float, *, is_correct: bool) -> float | None:
+        """Record a checked password, and return the ``delay`` from before.
+
+        The result does not depend on ``is_correct``, so a guess reveals nothing ahead of its turn.
+        """
+        wait = self.delay(user, source, now)
+        if wait is None:
             return None
-        for found in held:
-            found.free_at = now + wait + found.penalty
+        user = user[:MAX_NAME_CHARS]
+        if is_correct:
+            self._add_regular(user, source)
+            return wait
+        failures = self._regulars.get((user, source)) or self._failures_of(user, source, now)
+        failures.count = 1 if failures.has_expired(now) else failures.count + 1
+        excess = failures.count - FREE_FAILURES
+        penalty = 0.0 if excess < 0 else min(MAX_DELAY_S, FIRST_DELAY_S * 2.0 ** min(excess, 16))
+        failures.free_at = now + wait + penalty
         return wait
 
-    def failed(self, user: str, address: str, now: float) -> None:
-        """The password was wrong."""
-        for key in (("user", user), ("address", address)):
-            found = self._known(key, now) or _Failures()
-            self._failures[key] = found
-            self._failures.move_to_end(key)
-            found.count += 1
-            found.last = now
-            found.free_at = max(found.free_at, now + found.penalty)
-        while len(self._failures) > MAX_KEYS:
-            self._failures.popitem(last=False)
+    def _add_regular(self, user: str, source: str) -> None:
+        key = user, source
+        if key not in self._regulars:
+            by_user = self._sources.get(source, {})
+            self._regulars[key] = by_user.pop(user, _Failures())
+        self._regulars.move_to_end(key)
+        if len(self._regulars) > MAX_KEYS:
+            self._regulars.popitem(last=False)
 
-    def succeeded(self, user: str, address: str) -> None:
-        """The password was right."""
-        self._failures.pop(("address", address), None)
-        if (user, address) not in self._good:
-            self._failures.pop(("user", user), None)
-        self._good[user, address] = None
-        self._good.move_to_end((user, address))
-        while len(self._good) > MAX_KEYS:
-            self._good.popitem(last=False)
-
-    def _keys(self, user: str, address: str) -> list[tuple[str, str]]:
-        known = (user, address) in self._good
-        return [("address", address)] if known else [("address", address), ("user", user)]
-
-    def _known(self, key: tuple[str, str], now: float) -> _Failures | None:
-        found = self._failures.get(key)
-        if found is not None and now - found.last > FORGET:
-            del self._failures[key]
-            return None
-        return found
+    def _failures_of(self, user: str, source: str, now: float) -> _Failures:
+        previous = self._sources.pop(source, {})
+        by_user = {name: failures for name, failures in previous.items() if not failures.has_expired(now)}
+        self._sources[source] = by_user
+        if len(self._sources) > MAX_KEYS:
+            self._sources.popitem(last=False)
+        has_room = None not in by_user and len(by_user) < MAX_USERS_PER_SOURCE
+        return by_user.setdefault(user if user in by_user or has_room else None, _Failures())

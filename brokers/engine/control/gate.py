@@ -1,0 +1,194 @@
+"""Limits the connections that have not authenticated yet. Every port of a node listens through a ``Gate``.
+
+A full gate closes the oldest handshake of the source that has the most. Refusing the newcomer instead would let
+idle connections keep everyone out. This way a flood displaces only itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from math import inf
+from ssl import SSLContext
+from typing import Final, cast
+
+from brokers.engine.core.model.throttle import source_of
+from brokers.engine.safe_log import unauthenticated_log
+
+TLS_HANDSHAKE_TIMEOUT_S: Final = 5.0
+MAX_CLUSTER_HANDSHAKES: Final = 512
+"""The limit of the control port and of the peer port."""
+
+
+class Admission:
+    """A connection's place at a gate. Its protocol reports when it has authenticated and when it has closed."""
+
+    def __init__(self, gate: Gate, source: str, abort: Callable[[], object]) -> None:
+        self._gate = gate
+        self.source = source
+        self.abort = abort
+        self.is_pending = True
+        self._is_open = True
+
+    def authenticated(self) -> None:
+        if self.is_pending:
+            self.is_pending = False
+            self._gate.remove_pending(self)
+
+    def release(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._gate.open_count -= 1
+            self.authenticated()
+
+
+ProtocolFactory = Callable[[Admission], asyncio.BaseProtocol]
+
+
+class Gate:
+    """``max_open`` limits all connections, including authenticated ones, which are never displaced."""
+
+    def __init__(self, name: str, max_pending: int, max_per_source: int, max_open: float = inf) -> None:
+        self._name = name
+        self._max_pending = max_pending
+        self._max_per_source = max_per_source
+        self._max_open = max_open
+        self.open_count = 0
+        self.pending_count = 0
+        self._pending: dict[str, OrderedDict[Admission, None]] = {}
+        """By source, oldest first."""
+        self._sources_by_count: dict[int, OrderedDict[str, None]] = {}
+        """An index of ``_pending``, so that a flood does not cost a scan of all sources per connection."""
+        self._tls_handshakes: set[asyncio.Task[None]] = set()
+
+    @classmethod
+    def for_cluster_port(cls, name: str) -> Gate:
+        """Return a gate that cannot use up the file descriptors that the log needs."""
+        descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = MAX_CLUSTER_HANDSHAKES if descriptors < 0 else min(MAX_CLUSTER_HANDSHAKES, descriptors // 20)
+        return cls(name, limit, limit // 2)
+
+    async def listen(
+        self,
+        factory: ProtocolFactory,
+        hosts: str | Sequence[str],
+        port: int,
+        tls: Callable[[], SSLContext] | None = None,
+    ) -> asyncio.Server:
+        """Start a server. ``tls`` is called for each connection, so certificates can change while it runs."""
+        loop = asyncio.get_running_loop()
+        return await loop.create_server(lambda: _Entrance(self, factory, tls), hosts, port)
+
+    def admit(self, host: str, abort: Callable[[], object]) -> Admission | None:
+        """Count a new connection, and ``abort`` another if there is no room. Return None to refuse it."""
+        if self.open_count - self.pending_count >= self._max_open:
+            unauthenticated_log.error(
+                "%s connection refused: the node has reached its limit of %d", self._name, self._max_open
+            )
+            return None
+        admission = Admission(self, source_of(host), abort)
+        from_source = self._pending.setdefault(admission.source, OrderedDict())
+        from_source[admission] = None
+        self._reindex(admission.source, len(from_source) - 1, len(from_source))
+        self.open_count += 1
+        self.pending_count += 1
+        if len(from_source) > self._max_per_source:
+            self._displace(admission.source)
+        elif self.pending_count > self._max_pending or self.open_count > self._max_open:
+            self._displace(next(iter(self._sources_by_count[max(self._sources_by_count)])))
+        return admission
+
+    def remove_pending(self, admission: Admission) -> None:
+        from_source = self._pending[admission.source]
+        del from_source[admission]
+        self.pending_count -= 1
+        self._reindex(admission.source, len(from_source) + 1, len(from_source))
+        if not from_source:
+            del self._pending[admission.source]
+
+    def _reindex(self, source: str, before: int, after: int) -> None:
+        if before:
+            del self._sources_by_count[before][source]
+            if not self._sources_by_count[before]:
+                del self._sources_by_count[before]
+        if after:
+            self._sources_by_count.setdefault(after, OrderedDict())[source] = None
+
+    def _displace(self, source: str) -> None:
+        unauthenticated_log.warning(
+            "Too many unauthenticated %s connections: closing the oldest of the %d from %s",
+            *(self._name, len(self._pending[source]), source),
+        )
+        oldest = next(iter(self._pending[source]))
+        oldest.release()
+        oldest.abort()
+
+    def start_tls(
+        self, plain: socket.socket, admission: Admission, factory: ProtocolFactory, context: SSLContext
+    ) -> None:
+        """Run the TLS handshake on ``plain``, then hand the connection to a new protocol."""
+
+        async def handshake() -> None:
+            try:
+                transport, _ = await loop.connect_accepted_socket(
+                    lambda: factory(admission),
+                    plain,
+                    ssl=context,
+                    ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_S,
+                )
+            except OSError as error:
+                admission.release()
+                plain.close()
+                unauthenticated_log.info(
+                    "TLS handshake of %s on the %s port failed: %r", admission.source, self._name, error
+                )
+            else:
+                admission.abort = transport.abort
+
+        def interrupt() -> None:
+            # The handshake then fails like that of a client that has left, and cleans up the same way.
+            try:
+                plain.shutdown(socket.SHUT_RDWR)
+            except OSError as error:
+                unauthenticated_log.debug(
+                    "The connection of %s is closed already: %r", admission.source, error
+                )
+
+        loop = asyncio.get_running_loop()
+        admission.abort = interrupt
+        task = loop.create_task(handshake())
+        self._tls_handshakes.add(task)
+        task.add_done_callback(self._tls_handshakes.discard)
+
+
+class _Entrance(asyncio.Protocol):
+    """Owns a new connection until the gate has admitted it. A server's own ``ssl`` would hide the handshakes."""
+
+    def __init__(self, gate: Gate, factory: ProtocolFactory, tls: Callable[[], SSLContext] | None) -> None:
+        self._gate = gate
+        self._factory = factory
+        self._tls = tls
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport = cast(asyncio.Transport, transport)
+        peer = transport.get_extra_info("peername")  # None if the client has reset the connection already.
+        admission = self._gate.admit(peer[0], transport.abort) if peer else None
+        if admission is None:
+            transport.abort()
+        elif self._tls is None:
+            protocol = self._factory(admission)
+            transport.set_protocol(protocol)
+            protocol.connection_made(transport)
+        else:
+            # With loop.start_tls(), this transport could read the ClientHello before the upgrade begins.
+            try:
+                plain = transport.get_extra_info("socket").dup()
+            except OSError as error:
+                admission.release()
+                unauthenticated_log.error("Cannot accept a connection from %s: %s", admission.source, error)
+            else:
+                self._gate.start_tls(plain, admission, self._factory, self._tls())
+            transport.abort()
