@@ -9,7 +9,7 @@ from celery import Celery
 from celery.signals import worker_init, worker_ready
 from django.conf import settings
 
-from brokers.supervisor import task_broker
+from brokers.supervisor import console_login, task_broker
 from monitoring.worker import SignOfLife
 
 logger = logging.getLogger(__name__)
@@ -68,3 +68,12 @@ sys.path[:] = _search_path
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()
 app.steps["consumer"].add(SignOfLife)
+
+
+def _follow_password_rotation(sender: Celery, **_: object) -> None:
+    sender.conf.broker_transport_options.update(
+        console_login.transport_options(sender.conf.broker_url, settings.MQ_HOME)
+    )
+
+
+app.on_after_configure.connect(_follow_password_rotation)

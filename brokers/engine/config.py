@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from brokers.engine import machine
+from brokers.engine.credentials import Credential, Keyring, Rotation
 from brokers.engine.files import locked, write_atomically
 
 DEFAULT_NODES = 3
@@ -32,6 +33,7 @@ MAX_NODES = 9
 SECRET_BYTES = 32
 ZONE = re.compile(r"[\w.-]{0,40}")
 RECOVERIES, INVITATIONS = "recoveries", "invitations"
+ROTATIONS = "rotations"
 
 _CONTROL_OFFSET = 10_000
 _PEER_OFFSET = 20_000
@@ -322,6 +324,10 @@ class ClusterConfig:
         write_atomically(self.reports(self.home, kind) / f"{at}.json", json.dumps(report, indent=2).encode())
 
     @property
+    def folder(self) -> Path:
+        return self.home / "cluster"
+
+    @property
     def secret_path(self) -> Path:
         """Where the secret shared by all nodes lies, in hexadecimal, readable by its owner alone."""
         return self.home / "cluster" / "secret"
@@ -331,31 +337,60 @@ class ClusterConfig:
 
         Raises ConfigError when the file is missing, malformed, or readable by others.
         """
-        path = self.secret_path
-        try:
-            mode = stat.S_IMODE(path.stat().st_mode)
-            text = path.read_text(encoding="ascii").strip()
-        except (OSError, UnicodeDecodeError) as error:
-            raise ConfigError(f"the cluster's secret cannot be read: {error}") from error
-        if mode & 0o077:
-            raise ConfigError(f"{path} is open to other users (mode {mode:o}); run: chmod 600 {path}")
-        try:
-            secret = bytes.fromhex(text)
-        except ValueError:
-            secret = b""
-        if len(secret) != SECRET_BYTES:
-            raise ConfigError(f"{path} does not hold {SECRET_BYTES} bytes in hexadecimal; restore it")
-        return secret
+        return _read_secret(self.secret_path)
+
+    def secrets(self) -> Keyring:
+        """Return the cluster secrets that a node accepts. Raises ConfigError."""
+        return Keyring(self.secret(), map(bytes.fromhex, self._accepted(Credential.SECRET)))
 
     def console_password(self) -> str:
-        """With which the console signs in at the nodes as an AMQP client. Raises ConfigError."""
+        """Return the console's AMQP password, which is derived until its first rotation. Raises ConfigError."""
+        path = self.folder / Credential.CONSOLE_PASSWORD
+        if path.exists():
+            return _read_secret(path).hex()
         return hmac.digest(self.secret(), b"console as an AMQP client, version 2", "sha256").hex()
+
+    def console_passwords(self) -> Keyring:
+        """Return the console passwords that a node accepts. Raises ConfigError."""
+        others = map(str.encode, self._accepted(Credential.CONSOLE_PASSWORD))
+        return Keyring(self.console_password().encode(), others)
+
+    def rotation(self, credential: Credential) -> Rotation | None:
+        """Return the unfinished rotation of ``credential``, if any. Raises ConfigError."""
+        try:
+            return Rotation.load(self.folder, credential)
+        except (OSError, ValueError, TypeError) as error:
+            path = Rotation.path(self.folder, credential)
+            raise ConfigError(f"{path} cannot be read: {error}; restore it") from error
+
+    def _accepted(self, credential: Credential) -> list[str]:
+        rotation = self.rotation(credential)
+        return [] if rotation is None else rotation.accepted
+
+    def rotating_certificates(self) -> dict[str, set[str]]:
+        """Return the certificates that are also accepted during a rotation, by host. Raises ConfigError."""
+        by_host: dict[str, set[str]] = {}
+        for entry in self._accepted(Credential.CERTIFICATES):
+            host, _, certificate = entry.partition(" ")
+            by_host.setdefault(host, set()).add(certificate)
+        return by_host
+
+    def trusted_certificates(self) -> set[str]:
+        rotating = self.rotating_certificates()
+        return {known for node in self.nodes for known in (node.certificate, *rotating.get(node.host, ()))}
+
+    def with_certificate(self, certificate: str) -> ClusterConfig:
+        """Return a copy in which this machine has another certificate."""
+        nodes = (
+            replace(node, certificate=certificate) if node.host == self.host else node for node in self.nodes
+        )
+        return replace(self, nodes=tuple(nodes))
 
     def links(self) -> machine.Links | None:
         """What links with other machines take; None where all nodes are on this one. Raises ConfigError."""
         if self.host == LOOPBACK:
             return None
-        return machine.Links(self.path(self.home).parent, {node.certificate for node in self.nodes})
+        return machine.Links(self.folder, self.trusted_certificates())
 
     def node(self, name: str) -> NodeConfig:
         """The node called ``name``. Raises ConfigError when there is none."""
@@ -485,6 +520,23 @@ def _number(path: Path, row: dict[str, Any], key: str) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= _MAX_PORT:
         raise ConfigError(f"{path}: {key!r} must be a whole number in 1..{_MAX_PORT}, not {value!r}")
     return value
+
+
+def _read_secret(path: Path) -> bytes:
+    try:
+        mode = stat.S_IMODE(path.stat().st_mode)
+        text = path.read_text(encoding="ascii").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"the cluster's {path.name} cannot be read: {error}") from error
+    if mode & 0o077:
+        raise ConfigError(f"{path} is open to other users (mode {mode:o}); run: chmod 600 {path}")
+    try:
+        secret = bytes.fromhex(text)
+    except ValueError:
+        secret = b""
+    if len(secret) != SECRET_BYTES:
+        raise ConfigError(f"{path} does not hold {SECRET_BYTES} bytes in hexadecimal; restore it")
+    return secret
 
 
 def _write_secret(path: Path) -> None:

@@ -19,6 +19,7 @@ from brokers.engine.files import write_atomically
 
 KEY: Final = "machine.key"
 CERTIFICATE: Final = "machine.pem"
+"""A copy of the certificate in ``KEY``. Versions before rotation stored it only here."""
 
 
 class Links:
@@ -39,7 +40,7 @@ class Links:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # the certificates are known, whatever they say
-        context.load_cert_chain(folder / CERTIFICATE, folder / KEY)
+        context.load_cert_chain(_certificate_path(folder), folder / KEY)
         self._trust(context, self.known)
         return context
 
@@ -54,6 +55,15 @@ class Links:
             self._trust(self.server, added)
             self._trust(self.client, added)
         self.known = frozenset(known)
+
+    def update(self, source: Links) -> None:
+        """Switch to the key and the contexts of ``source``. A context cannot forget a certificate."""
+        self.known, self.own, self.server, self.client = (
+            source.known,
+            source.own,
+            source.server,
+            source.client,
+        )
 
 
 def shown(connection: ssl.SSLObject | ssl.SSLSocket | None) -> str:
@@ -74,13 +84,29 @@ def is_certificate(text: str) -> bool:
 
 def certificate(folder: Path) -> str:
     """This machine's certificate. It and its key are made when they are first asked for."""
-    path = folder / CERTIFICATE
-    if not path.exists():
-        _make(folder)
-    return b64encode(ssl.PEM_cert_to_DER_cert(path.read_text(encoding="ascii"))).decode()
+    if not (folder / CERTIFICATE).exists():
+        install(folder, generate())
+    return certificate_in(_certificate_path(folder).read_text(encoding="ascii"))
 
 
-def _make(folder: Path) -> None:
+def certificate_in(pem: str) -> str:
+    """Return the certificate at the end of ``pem`` as base64 of DER."""
+    return b64encode(ssl.PEM_cert_to_DER_cert(pem[pem.index(ssl.PEM_HEADER) :])).decode()
+
+
+def _certificate_path(folder: Path) -> Path:
+    key = folder / KEY
+    return key if key.exists() and ssl.PEM_HEADER in key.read_text(encoding="ascii") else folder / CERTIFICATE
+
+
+def install(folder: Path, pem: str) -> None:
+    """Make a result of ``generate`` this machine's identity. One file holds both parts, so they always match."""
+    write_atomically(folder / KEY, pem.encode(), mode=0o600)
+    write_atomically(folder / CERTIFICATE, pem[pem.index(ssl.PEM_HEADER) :].encode(), mode=0o600)
+
+
+def generate() -> str:
+    """Return a new key followed by its self-signed certificate, in PEM format."""
     # Only who sets up a machine takes the time and memory that the import does.
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -103,5 +129,4 @@ def _make(folder: Path) -> None:
     plain = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    write_atomically(folder / KEY, plain, mode=0o600)
-    write_atomically(folder / CERTIFICATE, made.public_bytes(serialization.Encoding.PEM), mode=0o600)
+    return (plain + made.public_bytes(serialization.Encoding.PEM)).decode()

@@ -23,7 +23,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from brokers.engine.config import INVITATIONS, RECOVERIES, ClusterConfig
+from brokers.engine.config import INVITATIONS, RECOVERIES, ROTATIONS, ClusterConfig
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
 from brokers.engine.node.forced_recovery import Survivor, by_group, has_majority, most_complete
@@ -59,6 +59,11 @@ def recoveries(home: Path) -> list[dict[str, Any]]:
 def invitations(home: Path) -> list[dict[str, Any]]:
     """The reports of ``mqconsole cluster invite`` that this machine keeps."""
     return _reports(home, INVITATIONS)
+
+
+def rotations(home: Path) -> list[dict[str, Any]]:
+    """Return the reports of ``mqconsole cluster rotate``, with ``credential`` and ``state``."""
+    return _reports(home, ROTATIONS)
 
 
 def _reports(home: Path, kind: str) -> list[dict[str, Any]]:

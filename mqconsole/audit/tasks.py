@@ -6,7 +6,7 @@ from typing import Any
 from celery import shared_task
 from django.conf import settings
 
-from brokers.supervisor.forced_recovery import invitations, recoveries
+from brokers.supervisor.forced_recovery import invitations, recoveries, rotations
 from mqconsole.audit import chain
 from mqconsole.audit.context import Actor
 from mqconsole.audit.models import Event
@@ -28,6 +28,9 @@ def _enter_reports() -> None:
     """Of commands that work where the console's database is out of reach, or lost."""
     for report in invitations(settings.MQ_HOME):
         _enter(INVITED, "mqconsole cluster invite", report)
+    for report in rotations(settings.MQ_HOME):
+        subject = f"mqconsole cluster rotate {report['credential']}"
+        _enter(f"credentials.rotation-{report['state']}", subject, report)
     for report in recoveries(settings.MQ_HOME):
         subject = ", ".join(report["lost"]) or "mqconsole cluster recover"
         _enter(GIVEN_UP, subject, report, missing=" ".join(report["missing"][:LINES]))

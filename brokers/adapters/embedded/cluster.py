@@ -131,24 +131,25 @@ class EmbeddedCluster(Cluster):
         pause = _RETRY_FIRST
         skews = Skews()
         while True:
-            why = "the nodes ended the connection"
             try:
                 config = self._config()
-                following = watch(endpoints_of(config), config.secret(), client_tls(config))
+                is_outdated = partial(self._has_changed, _connection_settings(config))
+                following = watch(endpoints_of(config), config.secret(), client_tls(config), is_outdated)
                 async with aclosing(following) as changes:
                     async for change in changes:
-                        if "disconnected" in change and self._config().nodes != config.nodes:
-                            why = change["disconnected"]
-                            break  # others have joined since, and may be the only ones left
                         pause = _RETRY_FIRST
                         yield parse_change(change, skews, full=change.get("full", False))
-            except ClusterUnavailable as error:
+                continue  # Nodes have joined, or a credential was rotated.
+            except (ClusterUnavailable, ConfigError) as error:
                 why = str(error)
             except (ControlError, OSError) as error:
                 why = error.text if isinstance(error, ControlError) else str(error)
             yield Change(lost=why)
             await asyncio.sleep(pause * random.uniform(0.5, 1.0))  # noqa: S311  jitter, not a secret
             pause = min(2 * pause, _RETRY_MOST)
+
+    def _has_changed(self, settings: object) -> bool:
+        return _connection_settings(self._config()) != settings
 
     def _config(self) -> ClusterConfig:
         try:
@@ -187,15 +188,11 @@ class EmbeddedCluster(Cluster):
         self, but: str = "", vhost: str = "/", connection_name: str = ""
     ) -> Callable[[], AmqpClient]:
         config = self._config()
-        try:
-            password = config.console_password()
-        except ConfigError as error:
-            raise ClusterUnavailable(str(error)) from error
         nodes = [node for node in config.here if node.name != but]
         if not nodes:
             text = _("the console signs in at nodes of its own machine alone, and has none there but %s")
             raise Refused(text % but)
-        return lambda: first_of(partial(_client_at, node, password, vhost, connection_name) for node in nodes)
+        return lambda: first_of(partial(_client_at, config, node, vhost, connection_name) for node in nodes)
 
     def signal_refusal(self, node: Node, fault: Fault) -> str:
         if node.pid is not None and node_name(self._home, node.pid) == node.name:
@@ -221,11 +218,12 @@ class EmbeddedCluster(Cluster):
             raise kind(translatable(error.text)) from error
 
 
-def _client_at(node: NodeConfig, password: str, vhost: str, connection_name: str) -> AmqpClient:
+def _client_at(config: ClusterConfig, node: NodeConfig, vhost: str, connection_name: str) -> AmqpClient:
     """On loopback, where the console is let in, whatever address others know the node by."""
     try:
+        password = config.console_password()  # Read for each connection, because it can be rotated.
         sock = socket.create_connection((LOOPBACK, node.amqp), CONNECT_TIMEOUT)
-    except OSError as error:
+    except (ConfigError, OSError) as error:
         raise ClusterUnavailable(f"{node.name}: {error}") from error
     client = AmqpClient(sock, node.name)
     client.open(CONSOLE, password, vhost, connection_name)
@@ -235,12 +233,17 @@ def _client_at(node: NodeConfig, password: str, vhost: str, connection_name: str
 _clients: dict[Path, tuple[object, ControlClient]] = {}
 
 
+def _connection_settings(config: ClusterConfig) -> object:
+    """Return a value that changes whenever a control client has to be replaced. Raises ConfigError."""
+    return config.nodes, config.secret(), config.trusted_certificates()
+
+
 def _client_of(home: Path, config: ClusterConfig) -> ControlClient:
     """The client of the cluster in ``home``: kept, since it knows which node answered last.
 
     A paused node costs seconds; so it does once, not at each call. Raises ConfigError without a secret.
     """
-    basis = (endpoints_of(config), config.secret())
+    basis = _connection_settings(config)
     known = _clients.get(home)
     if known is None or known[0] != basis:
         known = _clients[home] = basis, ControlClient.from_config(config)

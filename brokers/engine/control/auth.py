@@ -34,6 +34,7 @@ from brokers.engine.control.protocol import (
     encode,
     timed_out,
 )
+from brokers.engine.credentials import Keyring
 
 CONTROL: Final = "control"
 """The role of the console, the command line and tests."""
@@ -56,12 +57,14 @@ class ServerHandshake:
 
     def __init__(
         self,
-        secret: bytes,
+        keyring: Keyring,
         role: str,
         hello: dict[str, Any] | None = None,
         secret_of: SecretOf = lambda hello: None,
     ) -> None:
-        self._secret = secret
+        self._keyring = keyring
+        self.secret = b""
+        """The secret that the client has proved to know."""
         self._secret_of = secret_of
         self._role = role
         self._nonce = secrets.token_bytes(NONCE_BYTES)
@@ -87,14 +90,16 @@ class ServerHandshake:
         nonce, proof, hello = _nonce(message), _proof(message), _hello(message)
         transcript = _transcript(self._nonce, nonce, self._hello, hello)
         invited = self._secret_of(hello)
-        secret = invited or self._secret
-        if not hmac.compare_digest(proof, _mac(secret, f"{self._role} client", transcript)):
+        for secret in [invited] if invited else self._keyring:
+            if hmac.compare_digest(proof, _mac(secret, f"{self._role} client", transcript)):
+                break
+        else:
             raise auth_failed(
                 "the invitation's secret is wrong: paste the whole line"
                 if invited
                 else "the client does not know this cluster's secret (MQ_HOME/cluster/secret)",
             )
-        self.client_hello = hello
+        self.client_hello, self.secret = hello, secret
         return encode({"v": 1, "proof": _mac(secret, f"{self._role} server", transcript).hex()})
 
     @staticmethod
@@ -107,7 +112,7 @@ class ClientHandshake:
     """The connecting side: hand the challenge to ``answer``, send what it gives, then ``finish``."""
 
     def __init__(self, secret: bytes, role: str, hello: dict[str, Any] | None = None) -> None:
-        self._secret = secret
+        self.secret = secret
         self._role = role
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._hello = hello or {}
@@ -124,14 +129,14 @@ class ClientHandshake:
         _check_role(message, self._role)
         nonce, self.server_hello = _nonce(message), _hello(message)
         transcript = _transcript(nonce, self._nonce, self.server_hello, self._hello)
-        self._expected = _mac(self._secret, f"{self._role} server", transcript)
+        self._expected = _mac(self.secret, f"{self._role} server", transcript)
         return encode(
             {
                 "v": 1,
                 "role": self._role,
                 "nonce": self._nonce.hex(),
                 "hello": self._hello,
-                "proof": _mac(self._secret, f"{self._role} client", transcript).hex(),
+                "proof": _mac(self.secret, f"{self._role} client", transcript).hex(),
             }
         )
 
@@ -149,17 +154,17 @@ class ClientHandshake:
 
 async def serve_handshake(
     stream: LineStream,
-    secret: bytes,
+    keyring: Keyring,
     role: str,
     hello: dict[str, Any] | None = None,
     within: float = HANDSHAKE_TIMEOUT,
     secret_of: SecretOf = lambda hello: None,
-) -> dict[str, Any]:
-    """Authenticate who connected; gives its hello.
+) -> ServerHandshake:
+    """Authenticate the client, and return the completed handshake.
 
     Raises ControlError when it failed (the client has been told why), EOFError or OSError when it left.
     """
-    handshake = ServerHandshake(secret, role, hello, secret_of)
+    handshake = ServerHandshake(keyring, role, hello, secret_of)
     longest, stream.buffer.max_line = stream.buffer.max_line, MAX_HANDSHAKE_LINE
     try:
         async with asyncio.timeout(within):
@@ -173,7 +178,7 @@ async def serve_handshake(
     except TimeoutError:
         raise timed_out(f"{stream.peer} did not authenticate within {within:g} s") from None
     stream.buffer.max_line = longest
-    return handshake.client_hello
+    return handshake
 
 
 async def join_handshake(

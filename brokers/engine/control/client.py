@@ -7,7 +7,7 @@ import os
 import random
 import socket
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from ssl import SSLContext, SSLSocket
 from typing import Any, Final, NamedTuple, Self
@@ -271,13 +271,17 @@ _BACKOFF_MOST: Final = 2.0
 
 
 async def watch(
-    endpoints: Sequence[Endpoint], secret: bytes, tls: SSLContext | None = None
+    endpoints: Sequence[Endpoint],
+    secret: bytes,
+    tls: SSLContext | None = None,
+    is_outdated: Callable[[], bool] = lambda: False,
 ) -> AsyncGenerator[dict[str, Any], None]:
     """A full snapshot (``"full": true``), then changes, for ever.
 
     When the watched node is lost this yields ``{"disconnected": why}`` once, goes on with the next that
     answers (back-off up to 2 s between rounds), and yields a full snapshot again. Raises ControlError
     only when the node refuses to be watched at all. Close it (``aclosing``) when you stop early.
+    It ends when a connection fails and ``is_outdated()`` reports that the other arguments have changed.
     """
     nodes = Endpoints(endpoints)
     pause = _BACKOFF_FIRST
@@ -293,6 +297,8 @@ async def watch(
                         yield change
                 raise Lost(endpoint, "the node shut down", sent=True)
             except Lost as loss:
+                if is_outdated():
+                    return
                 lost.append(loss)
                 if loss.sent and not told:
                     told = True

@@ -28,6 +28,7 @@ from brokers.engine.control.protocol import (
     encode_rows,
     too_busy,
 )
+from brokers.engine.credentials import Keyring
 from brokers.engine.safe_log import unauthenticated_log
 
 MAX_CONNECTIONS: Final = 256
@@ -62,7 +63,7 @@ class ControlApi(Protocol):
 
 
 class ControlServer:
-    """Serves a ``ControlApi`` to whoever proves to know ``secret``.
+    """Serves a ``ControlApi`` to clients that prove to know a secret in ``keyring``.
 
     ``hello`` is told to clients in the handshake (by convention ``{"node": name, "cluster": id}``). With ``links``
     they come from other machines, too. Whoever has an invitation (``secret_of`` knows its secret) may join, and do
@@ -72,7 +73,7 @@ class ControlServer:
     def __init__(
         self,
         api: ControlApi,
-        secret: bytes,
+        keyring: Keyring,
         *,
         hello: dict[str, Any] | None = None,
         links: machine.Links | None = None,
@@ -82,7 +83,7 @@ class ControlServer:
         send_timeout: float = SEND_TIMEOUT,
     ) -> None:
         self._api = api
-        self._secret = secret
+        self._keyring = keyring
         self._hello = hello or {}
         self._links = links
         self._secret_of = secret_of
@@ -91,6 +92,10 @@ class ControlServer:
         self._send_timeout = send_timeout
         self._server: asyncio.Server | None = None
         self._sessions: set[asyncio.Task[None]] = set()
+        self._credentials: dict[asyncio.Task[None], tuple[bytes, str]] = {}
+        """The secret and the certificate of each authenticated session."""
+        self._calls: set[asyncio.Task[None]] = set()
+        """Calls in progress, except watches."""
         self._gate = Gate.for_cluster_port("control")
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
@@ -114,6 +119,25 @@ class ControlServer:
         if self._server is not None:
             await self._server.wait_closed()
 
+    def calls_in_progress(self) -> list[asyncio.Task[None]]:
+        return list(self._calls)
+
+    def revoked_sessions(self) -> list[asyncio.Task[None]]:
+        """Return the sessions whose secret or certificate is no longer accepted."""
+        return [
+            session
+            for session, (secret, certificate) in self._credentials.items()
+            if secret not in self._keyring
+            or (self._links is not None and certificate not in self._links.known)
+        ]
+
+    async def close_revoked_sessions(self) -> None:
+        sessions = self.revoked_sessions()
+        for session in sessions:
+            session.cancel()
+        if sessions:
+            await asyncio.wait(sessions)
+
     async def _serve(
         self, admission: Admission, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
@@ -130,17 +154,18 @@ class ControlServer:
             writer.get_extra_info("socket").setsockopt(
                 socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._send_timeout * 1000)
             )
-            await self._session(stream, admission)
+            await self._session(task, stream, admission)
         except ControlError as error:
             unauthenticated_log.warning("control: closing the connection of %s: %s", stream.peer, error)
         except (EOFError, OSError):
             # The client left; what it had under way is cancelled and nobody waits for an answer.
             pass
         except asyncio.CancelledError:
-            # Only close() cancels a session, and it awaits this task's end.
+            # Only this class cancels a session, and it awaits this task's end.
             pass
         finally:
             self._sessions.discard(task)
+            self._credentials.pop(task, None)
             await stream.close(_FAREWELL)
             admission.release()
 
@@ -148,18 +173,21 @@ class ControlServer:
         """Whether the client's machine is one of the cluster's, now."""
         return self._links is None or stream.certificate in self._links.known
 
-    async def _session(self, stream: LineStream, admission: Admission) -> None:
+    async def _session(self, session: asyncio.Task[None], stream: LineStream, admission: Admission) -> None:
         if self._gate.open_count - self._gate.pending_count >= MAX_CONNECTIONS:
             error = too_busy(f"the node has {MAX_CONNECTIONS} control connections, its limit")
             await stream.write_line(auth.ServerHandshake.refusal(error))
             raise error
-        client = await auth.serve_handshake(
-            *(stream, self._secret, auth.CONTROL, self._hello, self._handshake_timeout, self._secret_of)
+        handshake = await auth.serve_handshake(
+            *(stream, self._keyring, auth.CONTROL, self._hello, self._handshake_timeout, self._secret_of)
         )
-        invitation = client.get("invitation")
+        invitation = handshake.client_hello.get("invitation")
         if invitation is None:
             self._check(stream)
+            if handshake.secret not in self._keyring:
+                raise auth_failed("its secret was retired during the handshake")
             admission.authenticated()
+            self._credentials[session] = handshake.secret, stream.certificate
         slots = asyncio.Semaphore(MAX_CALLS)
         calls: set[asyncio.Task[None]] = set()
         try:
@@ -181,6 +209,9 @@ class ControlServer:
                 task = asyncio.create_task(self._answer(stream, number, message))
                 calls.add(task)
                 task.add_done_callback(calls.discard)
+                if message.get("method") != WATCH:
+                    self._calls.add(task)
+                    task.add_done_callback(self._calls.discard)
                 task.add_done_callback(lambda _: slots.release())
         finally:
             for task in tuple(calls):

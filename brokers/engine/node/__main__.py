@@ -23,6 +23,7 @@ from brokers.engine.control.server import ControlServer
 from brokers.engine.json_log import JsonFormatter, is_wanted
 from brokers.engine.node.api import NodeApi
 from brokers.engine.node.node import Node
+from brokers.engine.node.rotation import RotationApi
 from brokers.engine.safe_log import LineFormatter, RateLimit
 from brokers.engine.storage.errors import StorageError
 
@@ -73,11 +74,12 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
         return 2
     api = NodeApi(node, stopping.set)
     control = ControlServer(
-        *(api, config.secret()),
+        *(api, node.secrets),
         hello={"node": me.name, "cluster": config.cluster_id},
         links=node.links,
         secret_of=node.machines.secret_of,
     )
+    node.calls.methods |= RotationApi(node, control).methods
     view: asyncio.Task[None] | None = None
     try:
         await control.start(me.host, me.control)

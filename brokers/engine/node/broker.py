@@ -46,6 +46,7 @@ from brokers.engine.core.model.topology import CONSOLE_VHOST, DEFAULT_EXCHANGE, 
 from brokers.engine.core.model.vhost import VHost
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.core.session.stream import check_reader
+from brokers.engine.credentials import Keyring
 from brokers.engine.node.client_acts import ClientActs
 from brokers.engine.node.counters import Counters
 from brokers.engine.node.firehose import Firehose
@@ -120,7 +121,7 @@ CAPABILITIES = {
 class NodeBroker:
     """One for all connections of a node."""
 
-    def __init__(self, node: Node, console: str) -> None:
+    def __init__(self, node: Node, console: Keyring) -> None:
         """``console`` is the password of the console itself."""
         self._me = node.me.id
         self._boot = node.boot

@@ -8,15 +8,17 @@ import secrets
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from weakref import WeakKeyDictionary
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.connection import Connection
+from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.control import EXTERNAL
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.model.authorize import CONSOLE
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.passwords import NOBODY, verify_password
 from brokers.engine.core.model.throttle import LoginThrottle, source_of
+from brokers.engine.credentials import Keyring
 from brokers.engine.safe_log import unauthenticated_log
 
 LOOPBACK_USERS = frozenset({"guest", CONSOLE})
@@ -29,10 +31,11 @@ class Logins:
     """One for all connections of a node. Hashes are computed off the loop; what was right once is remembered,
     as long as the user's hash stays."""
 
-    def __init__(self, metadata: Metadata, console: str, loop: asyncio.AbstractEventLoop) -> None:
-        """``console`` is the password of the console itself."""
+    def __init__(self, metadata: Metadata, console: Keyring, loop: asyncio.AbstractEventLoop) -> None:
+        """``console`` holds the passwords of the console itself."""
         self._metadata = metadata
-        self._console = console.encode()
+        self._console = console
+        self._console_logins: WeakKeyDictionary[Connection, bytes] = WeakKeyDictionary()
         self._loop = loop
         self.succeeded = 0
         self.failed = 0
@@ -52,7 +55,10 @@ class Logins:
             return
         if user == CONSOLE:
             given = password.encode("utf-8", "surrogateescape")
-            if connection.mechanism != EXTERNAL and hmac.compare_digest(given, self._console):
+            if connection.mechanism != EXTERNAL and any(
+                hmac.compare_digest(given, known) for known in self._console
+            ):
+                self._console_logins[connection] = given
                 done(None)
             else:
                 self._refuse(connection, user, "not the console", done)
@@ -64,6 +70,15 @@ class Logins:
                 self._refuse(connection, user, "no such user", done)
         else:
             self._check_password(connection, user, password, done)
+
+    def revoked_connections(self) -> list[Connection]:
+        """Return the console's open connections whose password is no longer accepted."""
+        return [
+            connection
+            for connection, password in self._console_logins.items()
+            if password not in self._console
+            and connection.state not in (ConnectionState.CLOSING, ConnectionState.CLOSED)
+        ]
 
     def _counted(self, done: Done) -> Done:
         def counted(error: AmqpError | None) -> None:

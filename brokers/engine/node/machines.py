@@ -28,6 +28,7 @@ from brokers.engine.control import protocol
 from brokers.engine.control.protocol import ControlError, auth_failed, bad_params, conflict
 from brokers.engine.core.model import commands
 from brokers.engine.core.model.placement import asked_size, group_size, spread
+from brokers.engine.credentials import Credential
 from brokers.engine.node.calls import Api
 from brokers.engine.node.forced_recovery import by_group, has_majority, most_complete
 from brokers.engine.node.metadata_service import METADATA_GROUP
@@ -177,6 +178,9 @@ class Machines(Api):
         await asyncio.to_thread(self._node.config.keep_report, INVITATIONS, at, report)
         return {}
 
+    def revoke_invitations(self) -> None:
+        self._invitations.clear()
+
     def secret_of(self, hello: dict[str, Any]) -> bytes | None:
         """See ``auth.SecretOf``."""
         name, links = hello.get("invitation"), self._node.links
@@ -221,6 +225,8 @@ class Machines(Api):
             number(params, purpose, low=1, below=65_536) for purpose in ("amqp", "peer", "control")
         )
         self._secret(name)
+        # Read first: a call that outlasts a rotation must not reveal the new secret.
+        secret = node.config.secret()
         applicant = NodeConfig(0, "the new node", host, amqp, peer, control, certificate)
         try:
             applicant.check()
@@ -253,7 +259,7 @@ class Machines(Api):
                     {one.id: one for one in node.config.nodes if one.host != host} | self._known()
                 ).values()
             ],
-            "secret": node.config.secret().hex(),
+            "secret": secret.hex(),
         }
 
     def _miss(self, newcomer: NodeConfig) -> None:
@@ -344,6 +350,12 @@ class Machines(Api):
                 protocol.VERSION_MISMATCH,
                 "this machine has an older version of mqconsole than the cluster: install the same one",
             )
+        for credential in (Credential.SECRET, Credential.CERTIFICATES):
+            if await asyncio.to_thread(node.config.rotation, credential) is not None:
+                raise conflict(
+                    f"a rotation has not finished; run 'mqconsole cluster rotate {credential}' on a machine of "
+                    f"the cluster, then create a new invitation"
+                )
         skew = number(params, "time") - time.time()
         if abs(skew) > MOST_SKEW:
             raise conflict(

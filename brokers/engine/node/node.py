@@ -108,6 +108,8 @@ class Node:
         self._gate = amqp_gate(self.max_connections)
         self.listening = listening.from_environment(config.host)
         self.links = config.links()
+        self.secrets = config.secrets()
+        self.console_passwords = config.console_passwords()
         self._zone = named_zone()
         self._servers: list[asyncio.Server] = []
         self.turned = 0
@@ -141,7 +143,7 @@ class Node:
             me,
             self.boot,
             config.cluster_id,
-            config.secret(),
+            self.secrets,
             self.witness,
             self.clock,
             self.replication.reportable_position,
@@ -152,6 +154,7 @@ class Node:
             on_down=self._on_peer_down,
             on_frame=self._on_frame,
         )
+        self.peers.trust(config.rotating_certificates())
         self.service = MetadataService(
             Metadata(), self.boot, forward=self._forward_metadata, on_event=self._on_event
         )
@@ -176,7 +179,7 @@ class Node:
         self.replies = Replies(
             me.id, lambda node, parts, address: self.peers.send(node, REPLY, parts, address)
         )
-        self.broker = NodeBroker(self, config.console_password())
+        self.broker = NodeBroker(self, self.console_passwords)
         self.snapshots = Snapshots(self.replication, self.queues, self.service.metadata)
         self.compaction = Compaction(self.replication.log, loop)
         self.disks = SlowDisks()

@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import count
 from math import inf
 from struct import Struct
@@ -25,6 +26,7 @@ from brokers.engine.control import auth
 from brokers.engine.control.gate import Admission, Gate
 from brokers.engine.control.protocol import ControlError, auth_failed
 from brokers.engine.core.peer_stream import Inbox, Outbox
+from brokers.engine.credentials import Keyring
 from brokers.engine.node.clocks import SteadyClock
 from brokers.engine.node.relay import Relay, Route, Tunnel
 from brokers.engine.safe_log import unauthenticated_log
@@ -99,6 +101,11 @@ class PeerLink(asyncio.Protocol):
         """Ticks since the handshake."""
         self.via = 0
         """The node that relays this link, or 0 if it is direct."""
+        self.secret = b""
+        self.certificate = ""
+        """With ``secret``, the credentials that the peer has authenticated with."""
+        self.is_outdated = False
+        """The link works, but is to be replaced by one with the current credentials."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport = cast(asyncio.Transport, transport)
@@ -107,11 +114,11 @@ class PeerLink(asyncio.Protocol):
             self.via = transport.route.via
         hello = self._peers.hello()
         if self._expected is None:
-            server = auth.ServerHandshake(self._peers.secret, auth.PEER, hello)
+            server = auth.ServerHandshake(self._peers.keyring, auth.PEER, hello)
             self._handshake = server
             transport.write(server.challenge())
         else:
-            self._handshake = auth.ClientHandshake(self._peers.secret, auth.PEER, hello)
+            self._handshake = auth.ClientHandshake(self._peers.keyring.current, auth.PEER, hello)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
@@ -171,7 +178,11 @@ class PeerLink(asyncio.Protocol):
                     reply = b""
                     handshake.finish(line)
                     hello = handshake.server_hello
-                if problem := self._peers.check(hello, *self._identity()):
+                expected, self.certificate = self._identity()
+                self.secret = handshake.secret
+                if self.secret not in self._peers.keyring:
+                    raise auth_failed("its secret was retired during the handshake")
+                if problem := self._peers.check(hello, expected, self.certificate):
                     raise auth_failed(problem)  # told in the handshake: who is turned away is to know why
                 self.transport.write(reply)
                 self._authenticated(hello)
@@ -243,7 +254,7 @@ class Peers:
         me: NodeConfig,
         boot: int,
         cluster: str,
-        secret: bytes,
+        keyring: Keyring,
         witness: Witness,
         clock: SteadyClock,
         synced: Callable[[], Position],
@@ -258,7 +269,7 @@ class Peers:
         self._me = me
         self._boot = boot
         self._cluster = cluster
-        self.secret = secret
+        self.keyring = keyring
         self._witness = witness
         self._clock = clock
         self._synced = synced
@@ -277,6 +288,7 @@ class Peers:
         """Why a link was closed last. Nodes try again at once, and the log is to say it once."""
         self._ticks = 0
         self._others: dict[int, NodeConfig] = {}
+        self._rotating: Mapping[str, Collection[str]] = {}
         self.relay = Relay(self._send_relayed, self._can_carry, lambda peer: PeerLink(self, None))
         self.stopped: set[int] = set()
         """Nodes on this machine whose process has ended: they closed their link and then refused a connection.
@@ -344,11 +356,41 @@ class Peers:
             return "the cluster has left this node's version behind: upgrade this node"
         if number == self._me.id or (expected is not None and number != expected):
             return f"it is node {number}, expected was {expected}"
-        if self._tls is not None and (
-            number not in self._others or self._others[number].certificate != shown
-        ):
+        if not self._is_trusted(number, shown):
             return f"the cluster has no node {number} on the machine that says so: if it was removed, end it there"
         return ""
+
+    def _is_trusted(self, node: Any, certificate: str) -> bool:
+        return self._tls is None or (
+            node in self._others and certificate in self._certificates(self._others[node])
+        )
+
+    def _certificates(self, node: NodeConfig) -> set[str]:
+        return {node.certificate, *self._rotating.get(node.host, ())}
+
+    def trust(self, rotating: Mapping[str, Collection[str]]) -> None:
+        """Accept the members' certificates and, during a rotation, the ``rotating`` ones of their hosts."""
+        self._rotating = rotating
+        if self._tls is not None:
+            me = replace(self._me, certificate=self._tls.own)
+            self._tls.know(set[str]().union(*map(self._certificates, (me, *self._others.values()))))
+
+    def redial(self) -> None:
+        """Replace the direct links that this node dials. Each stays in use until its successor is authenticated."""
+        for link in self.links.values():
+            link.is_outdated = link.node < self._me.id and not link.via
+
+    @property
+    def is_redialing(self) -> bool:
+        return any(link.is_outdated for link in self.links.values())
+
+    def revoked_links(self) -> list[PeerLink]:
+        """Return the links whose secret or certificate is no longer accepted."""
+        return [
+            link
+            for link in self.links.values()
+            if link.secret not in self.keyring or not self._is_trusted(link.node, link.certificate)
+        ]
 
     async def start(self, others: Iterable[NodeConfig]) -> None:
         """Listen, and dial every node with a lower id until the end."""
@@ -364,11 +406,10 @@ class Peers:
     def follow(self, others: Iterable[NodeConfig]) -> None:
         """These are the other nodes of the cluster now: dial those that are new, part with those that left."""
         wanted = {other.id: other for other in others}
-        if self._tls is not None:
-            self._tls.know({self._me.certificate, *(other.certificate for other in wanted.values())})
         for gone in [number for number in self._dialers if wanted.get(number) != self._others[number]]:
             self._dialers.pop(gone).cancel()
         self._others = wanted
+        self.trust(self._rotating)
         for number in [number for number in self.links if number not in wanted]:
             self.links[number].close()
         for number, other in wanted.items():
@@ -432,7 +473,7 @@ class Peers:
         link: PeerLink | None = None
         told = False
         while not self._closing:
-            if link is None or link.closed:
+            if link is None or link.closed or link.is_outdated:
                 try:
                     async with asyncio.timeout(CONNECT_TIMEOUT):
                         _, link = await loop.create_connection(

@@ -1,4 +1,4 @@
-"""``mqconsole cluster start|stop|status|run|invite|recover``: the broker alone, in the background or not."""
+"""``mqconsole cluster start|stop|status|run|invite|recover|rotate``: the broker alone, in the background or not."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.model.topology import CONSOLE_VHOST
+from brokers.engine.credentials import Credential
 from brokers.shared.installation import format_join_command
 from brokers.supervisor.background import start_in_background, stop_in_background
 from brokers.supervisor.diagnosis import diagnose
 from brokers.supervisor.forced_recovery import NotRecovered, new_report, recover
 from brokers.supervisor.home import HomeError
 from brokers.supervisor.keeper import run_nodes
+from brokers.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 from brokers.supervisor.supervisor import StartFailed
 
 NOT_RUNNING = 3
@@ -40,10 +42,17 @@ class Command(BaseCommand):
         """Options that are the same for all actions, so that they can be given in any order."""
         parser.add_argument(
             "action",
-            choices=["start", "stop", "status", "run", "invite", "recover"],
+            choices=["start", "stop", "status", "run", "invite", "recover", "rotate"],
             help="start: start in the background and wait for a quorum; stop: stop the background nodes; "
             "status: show nodes and queues; run: run in the foreground; invite: print the command that "
-            "adds another machine; recover: resume after a majority of the nodes or of their data is lost",
+            "adds another machine; recover: resume after a majority of the nodes or of their data is lost; "
+            "rotate: replace a credential on all running nodes",
+        )
+        parser.add_argument(
+            "credential",
+            nargs="?",
+            choices=CREDENTIALS,
+            help="rotate: the cluster secret, the certificates of all machines, or the console's broker password",
         )
         parser.add_argument(
             "--nodes", type=int, help="number of nodes (default: MQ_NODES, or 3 for a new cluster)"
@@ -77,6 +86,8 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         home = (options["data"] or settings.MQ_HOME).expanduser().absolute()
+        if (options["action"] == "rotate") != (options["credential"] is not None):
+            raise CommandError(f"'rotate', and no other action, takes a credential: {', '.join(CREDENTIALS)}")
         try:
             match options["action"]:
                 case "start":
@@ -88,12 +99,14 @@ class Command(BaseCommand):
                     self._invite(home)
                 case "recover":
                     recover(home, options["lost"], options["yes"], self._say)
+                case "rotate":
+                    rotate(home, Credential(options["credential"]), self._say)
                 case "stop":
                     stopped = stop_in_background(home)
                     self.stdout.write("stopped" if stopped else f"no cluster runs in {home}")
                 case "status":
                     self._status(home, options["json"])
-        except (ConfigError, HomeError, NotRecovered, StartFailed) as error:
+        except (ConfigError, HomeError, NotRecovered, RotationFailed, StartFailed) as error:
             raise CommandError(str(error)) from error
 
     def _say(self, text: str) -> None:

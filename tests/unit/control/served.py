@@ -9,6 +9,7 @@ from typing import Any
 from brokers.engine.control.client import Endpoint
 from brokers.engine.control.protocol import NOT_FOUND, UNKNOWN_METHOD, ControlError
 from brokers.engine.control.server import ControlServer
+from brokers.engine.credentials import Keyring
 
 SECRET = bytes(range(32))
 
@@ -62,7 +63,7 @@ class Served:
 
     def __init__(self, name: str, **options: Any) -> None:
         self.api = ScriptedApi(name)
-        self.server = ControlServer(self.api, SECRET, hello={"node": name}, **options)
+        self.server = ControlServer(self.api, Keyring(SECRET), hello={"node": name}, **options)
         self.endpoint = Endpoint(name, "127.0.0.1", 0)
 
     async def __aenter__(self) -> Served:

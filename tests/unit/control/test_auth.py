@@ -9,6 +9,7 @@ import pytest
 from brokers.engine.control import auth
 from brokers.engine.control.auth import ClientHandshake, ServerHandshake
 from brokers.engine.control.protocol import ControlError, LineStream
+from brokers.engine.credentials import Keyring
 from tests.patience import PATIENCE
 
 SECRET = bytes(range(32))
@@ -20,7 +21,7 @@ def shake(server: ServerHandshake, client: ClientHandshake) -> None:
 
 
 def test_both_sides_prove_themselves_and_learn_who_the_other_is() -> None:
-    server = ServerHandshake(SECRET, auth.PEER, {"node": 1})
+    server = ServerHandshake(Keyring(SECRET), auth.PEER, {"node": 1})
     client = ClientHandshake(SECRET, auth.PEER, {"node": 2, "boot": 77})
     shake(server, client)
     assert server.client_hello == {"node": 2, "boot": 77}
@@ -28,7 +29,7 @@ def test_both_sides_prove_themselves_and_learn_who_the_other_is() -> None:
 
 
 def test_a_client_with_another_secret_is_turned_away_and_not_believed() -> None:
-    server = ServerHandshake(SECRET, auth.CONTROL)
+    server = ServerHandshake(Keyring(SECRET), auth.CONTROL)
     with pytest.raises(ControlError, match="the client does not know this cluster's secret"):
         shake(server, ClientHandshake(OTHER, auth.CONTROL, {"node": "mallory"}))
     assert server.client_hello == {}
@@ -36,7 +37,7 @@ def test_a_client_with_another_secret_is_turned_away_and_not_believed() -> None:
 
 def test_a_server_that_does_not_know_the_secret_is_not_believed() -> None:
     client = ClientHandshake(SECRET, auth.CONTROL)
-    client.answer(ServerHandshake(OTHER, auth.CONTROL).challenge())
+    client.answer(ServerHandshake(Keyring(OTHER), auth.CONTROL).challenge())
     forged = json.dumps({"v": 1, "proof": bytes(32).hex()}).encode()
     with pytest.raises(ControlError, match="the server does not know this cluster's secret"):
         client.finish(forged)
@@ -44,13 +45,16 @@ def test_a_server_that_does_not_know_the_secret_is_not_believed() -> None:
 
 def test_a_proof_cannot_be_reflected_to_who_made_it() -> None:
     client = ClientHandshake(SECRET, auth.CONTROL)
-    answer = json.loads(client.answer(ServerHandshake(OTHER, auth.CONTROL).challenge()))
+    answer = json.loads(client.answer(ServerHandshake(Keyring(OTHER), auth.CONTROL).challenge()))
     with pytest.raises(ControlError, match="does not know"):
         client.finish(json.dumps({"v": 1, "proof": answer["proof"]}).encode())
 
 
 def test_an_answer_cannot_be_replayed_to_another_challenge() -> None:
-    first, second = ServerHandshake(SECRET, auth.CONTROL), ServerHandshake(SECRET, auth.CONTROL)
+    first, second = (
+        ServerHandshake(Keyring(SECRET), auth.CONTROL),
+        ServerHandshake(Keyring(SECRET), auth.CONTROL),
+    )
     answer = ClientHandshake(SECRET, auth.CONTROL).answer(first.challenge())
     first.receive(answer)
     with pytest.raises(ControlError, match="does not know"):
@@ -58,7 +62,7 @@ def test_an_answer_cannot_be_replayed_to_another_challenge() -> None:
 
 
 def test_a_control_credential_does_not_open_a_peer_link() -> None:
-    server = ServerHandshake(SECRET, auth.PEER)
+    server = ServerHandshake(Keyring(SECRET), auth.PEER)
     challenge = json.loads(server.challenge()) | {"role": auth.CONTROL}
     answer = json.loads(ClientHandshake(SECRET, auth.CONTROL).answer(json.dumps(challenge).encode()))
     with pytest.raises(ControlError, match="this is a peer connection, the other side wants 'control'"):
@@ -69,7 +73,7 @@ def test_a_control_credential_does_not_open_a_peer_link() -> None:
 
 @pytest.mark.parametrize("key", ["hello", "nonce"])
 def test_what_a_client_says_cannot_be_altered_on_the_way(key: str) -> None:
-    server = ServerHandshake(SECRET, auth.PEER)
+    server = ServerHandshake(Keyring(SECRET), auth.PEER)
     answer = json.loads(ClientHandshake(SECRET, auth.PEER, {"node": 2}).answer(server.challenge()))
     altered = {"hello": {"node": 3}, "nonce": bytes(32).hex()}[key]
     with pytest.raises(ControlError, match="does not know"):
@@ -77,7 +81,7 @@ def test_what_a_client_says_cannot_be_altered_on_the_way(key: str) -> None:
 
 
 def test_a_server_hello_cannot_be_altered_on_the_way() -> None:
-    server = ServerHandshake(SECRET, auth.PEER, {"node": 1})
+    server = ServerHandshake(Keyring(SECRET), auth.PEER, {"node": 1})
     challenge = json.loads(server.challenge()) | {"hello": {"node": 3}}
     answer = ClientHandshake(SECRET, auth.PEER).answer(json.dumps(challenge).encode())
     with pytest.raises(ControlError, match="does not know"):
@@ -98,7 +102,7 @@ def test_a_server_hello_cannot_be_altered_on_the_way() -> None:
     ],
 )
 def test_a_malformed_answer_is_named(break_it: Callable[[bytes], bytes], complaint: str) -> None:
-    server = ServerHandshake(SECRET, auth.CONTROL)
+    server = ServerHandshake(Keyring(SECRET), auth.CONTROL)
     answer = ClientHandshake(SECRET, auth.CONTROL).answer(server.challenge())
     with pytest.raises(ControlError, match=complaint):
         server.receive(break_it(answer))
@@ -111,7 +115,7 @@ async def _stranger(send: bytes) -> ControlError:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         stream = LineStream(reader, writer)
         try:
-            await auth.serve_handshake(stream, SECRET, auth.CONTROL, within=0.2)
+            await auth.serve_handshake(stream, Keyring(SECRET), auth.CONTROL, within=0.2)
         except ControlError as error:
             outcome.set_result(error)
         await stream.close()

@@ -6,8 +6,8 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import fields
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -23,6 +23,7 @@ from brokers.engine.core.model.blocks import MessageBlock
 from brokers.engine.core.model.entries import EntryMessages, encode_publish, message_prefix, split
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.restoring import restored_batch
+from brokers.engine.credentials import Keyring
 from brokers.engine.node.causes import cause_of, origin_of
 from brokers.engine.node.history import HistoryFilter
 from brokers.engine.node.logins import Logins
@@ -115,10 +116,8 @@ def test_who_is_let_in(user: str, password: str, code: int | None) -> None:
 
     async def login() -> AmqpError | None:
         answer: asyncio.Future[AmqpError | None] = asyncio.get_running_loop().create_future()
-        connection: Any = SimpleNamespace(
-            mechanism="AMQPLAIN", loopback=True, peer="127.0.0.1:1 -> 127.0.0.1:2"
-        )
-        Logins(Metadata(), "its own", asyncio.get_running_loop()).check(
+        connection: Any = Mock(mechanism="AMQPLAIN", loopback=True, peer="127.0.0.1:1 -> 127.0.0.1:2")
+        Logins(Metadata(), Keyring(b"its own"), asyncio.get_running_loop()).check(
             connection, user, password, answer.set_result
         )
         return await answer

@@ -129,7 +129,7 @@ def test_an_invitation_does_no_harm_to_those_that_are_there(tmp_path: Path) -> N
         raise ControlError(CONFLICT, "nothing was against it")
 
     node = node_of(
-        config=SimpleNamespace(nodes=(me, runs, lost)),
+        config=SimpleNamespace(nodes=(me, runs, lost), secret=bytes, rotation=lambda credential: None),
         me=me,
         links=object(),
         now=lambda: 0.0,

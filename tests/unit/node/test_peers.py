@@ -33,7 +33,7 @@ class End:
         self.heard = asyncio.Event()
         witness = Witness(config.home / f"{me.name}.synced")
         self.peers = Peers(
-            *(me, 100 + me.id, config.cluster_id, config.secret()),
+            *(me, 100 + me.id, config.cluster_id, config.secrets()),
             witness,
             SteadyClock(witness),
             lambda: (1, 0),

@@ -1,0 +1,69 @@
+"""The credentials that can be rotated, and a machine's record of an unfinished rotation."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Self
+
+from brokers.engine.files import write_atomically
+
+
+class Credential(StrEnum):
+    SECRET = "secret"  # noqa: S105  a name
+    CERTIFICATES = "certificates"
+    CONSOLE_PASSWORD = "console-password"  # noqa: S105  a name
+
+
+class Keyring:
+    """The ``current`` value of a shared credential, and others that are accepted during its rotation."""
+
+    def __init__(self, current: bytes, others: Iterable[bytes] = ()) -> None:
+        self.current = current
+        self.others = tuple(others)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter((self.current, *self.others))
+
+    def update(self, source: Keyring) -> None:
+        """Change in place, so that handshakes in progress do not accept a retired value."""
+        self.current, self.others = source.current, source.others
+
+
+@dataclass(frozen=True, slots=True)
+class Rotation:
+    """Exists from the first step of a rotation until the old values are retired."""
+
+    id: str
+    """Fences a rotation that a later one has superseded."""
+    new: str = field(repr=False)
+    """The value that this machine switches to: hexadecimal, or a key and its certificate in PEM format."""
+    accepted: list[str] = field(repr=False)
+    """All values that a node may be using, including those of interrupted rotations.
+
+    A certificate is stored as ``HOST CERTIFICATE``.
+    """
+
+    @staticmethod
+    def path(folder: Path, credential: Credential) -> Path:
+        return folder / f"rotation-{credential}.json"
+
+    @classmethod
+    def load(cls, folder: Path, credential: Credential) -> Self | None:
+        """Return None if no rotation is in progress. Raises OSError, ValueError or TypeError for a damaged file."""
+        try:
+            return cls(**json.loads(cls.path(folder, credential).read_bytes()))
+        except FileNotFoundError:
+            return None
+
+    def save(self, folder: Path, credential: Credential) -> None:
+        write_atomically(self.path(folder, credential), json.dumps(asdict(self)).encode(), mode=0o600)
+
+
+def fingerprint(value: bytes) -> str:
+    """Identify a random credential without revealing it."""
+    return hashlib.sha256(b"fingerprint\0" + value).hexdigest()[:32]

@@ -1,0 +1,184 @@
+"""``mqconsole cluster rotate``: drives the steps of ``brokers.engine.node.rotation`` on all nodes."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.engine import machine
+from brokers.engine.config import LOOPBACK, SECRET_BYTES, ClusterConfig
+from brokers.engine.control.client import CONNECT_TIMEOUT, ControlClient, endpoints_of
+from brokers.engine.control.protocol import NO_QUORUM, UNKNOWN_METHOD, ControlError
+from brokers.engine.core.amqp import methods
+from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.engine.core.amqp.frames import FRAME, method_frame
+from brokers.engine.core.model.authorize import CONSOLE
+from brokers.engine.credentials import Credential, fingerprint
+from brokers.supervisor.forced_recovery import new_report
+
+STEP_TIMEOUT_S: Final = 30.0
+SETTLE_TIMEOUT_S: Final = 10.0
+"""The time for a node to regain its majority after its links were replaced, or to close connections."""
+POLL_INTERVAL_S: Final = 0.1
+CREDENTIALS: Final = tuple(map(str, Credential))
+
+_LABELS: Final = {
+    Credential.SECRET: "cluster secret",
+    Credential.CERTIFICATES: "machine certificates",
+    Credential.CONSOLE_PASSWORD: "console's broker password",
+}
+
+
+class RotationFailed(Exception):
+    """The message says why, and what to do."""
+
+
+def rotate(home: Path, credential: Credential, say: Callable[[str], None]) -> None:
+    """Replace a credential and verify that the old one is rejected. Raises RotationFailed or ConfigError."""
+    if credential is Credential.CERTIFICATES and ClusterConfig.load(home).host == LOOPBACK:
+        say("Nothing to rotate: this cluster runs on loopback only and has no machine certificates.")
+        return
+    if credential is Credential.SECRET:
+        # Until its first rotation, the password is derived from the secret. It may have leaked with it, too.
+        Rotator(home, Credential.CONSOLE_PASSWORD, say).run()
+    Rotator(home, credential, say).run()
+
+
+class Rotator:
+    """One rotation of one credential."""
+
+    def __init__(self, home: Path, credential: Credential, say: Callable[[str], None]) -> None:
+        self._config = ClusterConfig.load(home)
+        self._credential = credential
+        self._label = _LABELS[credential]
+        self._say = say
+        self._id = secrets.token_hex(8)
+        self._nodes = sorted(node.name for node in self._config.nodes)
+        self._old_secret = self._config.secret()
+        self._old_password = self._config.console_password()
+        self._old_links = self._config.links()
+
+    def run(self) -> None:
+        try:
+            self._step("status")
+        except RotationFailed as failure:
+            raise RotationFailed(
+                f"The {self._label} was not rotated: {failure}. Every node must be running and reachable. Start "
+                "the node, or remove it from the cluster if it is lost, and run this command again."
+            ) from failure
+        try:
+            self._note("started")
+            self._verify(self._replace())
+            self._note("finished")
+        except RotationFailed as failure:
+            raise RotationFailed(
+                f"The rotation of the {self._label} did not finish: {failure}. The cluster keeps working, but "
+                "may still accept the old value. Run this command again when all nodes are running."
+            ) from failure
+        self._say(
+            f"Rotated the {self._label} on {', '.join(self._nodes)}. Verified: the old value is rejected, "
+            "and no connection uses it."
+        )
+
+    def _replace(self) -> list[str]:
+        """Run the steps. Return the fingerprints of the new values."""
+        certificates: dict[str, str] = {}
+        if self._credential is Credential.CERTIFICATES:
+            for name, answer in self._step("begin").items():
+                certificates[self._config.node(name).host] = answer["certificate"]
+            self._step("trust", certificates=certificates)
+            values = [certificate.encode() for certificate in certificates.values()]
+        else:
+            value = secrets.token_hex(SECRET_BYTES)
+            self._step("begin", value=value)
+            values = [bytes.fromhex(value) if self._credential is Credential.SECRET else value.encode()]
+        self._step("activate")
+        if self._credential is not Credential.CONSOLE_PASSWORD:
+            self._step("reconnect", certificates=certificates)
+        self._step("retire")
+        return sorted(map(fingerprint, values))
+
+    def _verify(self, fingerprints: list[str]) -> None:
+        config = ClusterConfig.load(self._config.home)
+        if self._credential is Credential.CONSOLE_PASSWORD:
+            # The console can log in on loopback only, so the status below has to do for other machines.
+            for node in config.here:
+                can_log_in = partial(_can_log_in, node.amqp)
+                if can_log_in(self._old_password) or not can_log_in(config.console_password()):
+                    raise RotationFailed(f"{node.name} accepts the old password, or rejects the new one")
+        else:
+            old_client = self._client_with_old_credential(config)
+            for name in self._nodes:
+                if _answers(old_client, name):
+                    raise RotationFailed(f"{name} still accepts the old value")
+        # This also shows that the attempts above did not fail because a node was down.
+        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        expected = {"accepted": fingerprints, "revoked_connections": 0}
+        while behind := [name for name, status in self._step("status").items() if status != expected]:
+            if time.monotonic() > deadline:
+                raise RotationFailed(f"another value is still accepted or in use on {', '.join(behind)}")
+            time.sleep(POLL_INTERVAL_S)
+
+    def _client_with_old_credential(self, config: ClusterConfig) -> ControlClient:
+        """Return a client whose other credential is current, so that only the old one can cause a rejection."""
+        is_secret = self._credential is Credential.SECRET
+        links: machine.Links | None = config.links() if is_secret else self._old_links
+        if links is not None:
+            links.know({node.certificate for node in config.nodes})
+        secret = self._old_secret if is_secret else config.secret()
+        return ControlClient(endpoints_of(config), secret, None if links is None else links.client)
+
+    def _note(self, state: str) -> None:
+        self._step("note", report=new_report(self._config, credential=str(self._credential), state=state))
+
+    def _step(self, step: str, **params: object) -> dict[str, Any]:
+        """Run a step on all nodes. The fixed order lets the first node decide between concurrent rotations."""
+        params |= {"credential": str(self._credential), "id": self._id, "nodes": self._nodes}
+        return {name: self._call(name, f"rotation_{step}", params) for name in self._nodes}
+
+    def _call(self, name: str, method: str, params: dict[str, object]) -> Any:
+        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        while True:
+            # The steps change the credentials of this client, too.
+            control = ControlClient.from_config(ClusterConfig.load(self._config.home))
+            try:
+                return control.call(method, params, node=name, timeout=STEP_TIMEOUT_S)
+            except ControlError as error:
+                if error.code == UNKNOWN_METHOD:
+                    raise RotationFailed(f"{name} runs an older version and must be upgraded") from error
+                if error.code != NO_QUORUM or time.monotonic() > deadline:
+                    raise RotationFailed(error.text) from error
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _answers(control: ControlClient, node: str) -> bool:
+    try:
+        control.call("ping", node=node)
+    except ControlError:
+        return False
+    return True
+
+
+def _can_log_in(port: int, password: str) -> bool:
+    properties: dict[str, object] = {"capabilities": {"authentication_failure_close": True}}
+    start_ok = methods.ConnectionStartOk(properties, "PLAIN", f"\0{CONSOLE}\0{password}".encode())
+    try:
+        with (
+            socket.create_connection((LOOPBACK, port), CONNECT_TIMEOUT) as client,
+            client.makefile("rb") as stream,
+        ):
+            client.settimeout(STEP_TIMEOUT_S)
+            for request in (PROTOCOL_HEADER, method_frame(0, start_ok)):
+                client.sendall(request)
+                header = stream.read(FRAME.size)
+                if len(header) < FRAME.size:
+                    raise ConnectionResetError("the node closed the connection")
+                payload = stream.read(FRAME.unpack(header)[2] + 1)[:-1]
+    except OSError as error:
+        raise RotationFailed(f"the test login on port {port} failed: {error}") from error
+    return isinstance(methods.decode_method(payload), methods.ConnectionTune)
