@@ -139,7 +139,7 @@ class Gate:
                     ssl=context,
                     ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_S,
                 )
-            except OSError as error:
+            except (OSError, RuntimeError) as error:  # uvloop raises the latter for a closed socket.
                 admission.release()
                 plain.close()
                 unauthenticated_log.info(
