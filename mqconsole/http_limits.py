@@ -22,10 +22,10 @@ from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import ProtocolWrapper
 
 from brokers.backups.definitions_file import MOST as MAX_DEFINITIONS_BYTES
+from brokers.engine.safe_log import escape_field
 from mqconsole.people.address import is_trusted_proxy, network_of
 from mqconsole.people.roles import MANAGE, SEE
 from mqconsole.people.sessions import SessionStore
-from mqconsole.telemetry.logs import escape
 
 logger = logging.getLogger(__name__)
 
@@ -243,5 +243,7 @@ class LimitedFactory(HTTPFactory):
 
 def _log_access(write: Any, protocol: str, action: str, details: dict[str, Any]) -> None:
     """Escape an entry of Daphne's access log, which does not use the ``logging`` module."""
-    escaped = {name: escape(value) if isinstance(value, str) else value for name, value in details.items()}
+    escaped = {
+        name: escape_field(value) if isinstance(value, str) else value for name, value in details.items()
+    }
     write(protocol, action, escaped)

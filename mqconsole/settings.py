@@ -384,7 +384,7 @@ LOGGING = {
     "disable_existing_loggers": False,
     "formatters": {
         "line": {
-            "()": "mqconsole.telemetry.logs.LineFormatter",
+            "()": "brokers.engine.safe_log.LineFormatter",
             "format": "{asctime} {levelname} {name}: {message}",
             "style": "{",
         },

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Mapping
 
-from brokers.engine.safe_log import escape, shorten
+from brokers.engine.safe_log import escape, shorten, shorten_traceback
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 JSON = "json"
@@ -42,8 +42,7 @@ class JsonFormatter(logging.Formatter):
             **self._context(),
         }
         if record.exc_info:
-            lines = self.formatException(record.exc_info).split("\n")
-            told["exception"] = "\n".join(map(shorten, lines))
+            told["exception"] = "\n".join(shorten_traceback(self.formatException(record.exc_info)))
         if record.stack_info:
             told["stack"] = self.formatStack(record.stack_info)
         for name, value in vars(record).items():

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from typing import Final
 
 MAX_LINE_CHARS: Final = 4000
+MAX_TRACEBACK_CHARS: Final = 32_000
 MAX_RECORDS_PER_WINDOW: Final = 50
 WINDOW_S: Final = 10.0
 
-_NOT_PLAIN_ASCII: Final = re.compile(r"[^\t -~]")
+_NOT_PLAIN_ASCII: Final = re.compile(r"[^ -~]")
 
 
 def escape(text: str, replace: Callable[[str], str] = ascii) -> str:
@@ -25,12 +26,23 @@ def escape(text: str, replace: Callable[[str], str] = ascii) -> str:
     )
 
 
-def shorten(text: str) -> str:
+def shorten(text: str, max_chars: int = MAX_LINE_CHARS) -> str:
     """Cut the middle out of a long text: the cause of an error is usually at its end."""
-    if len(text) <= MAX_LINE_CHARS:
+    if len(text) <= max_chars:
         return text
-    half = MAX_LINE_CHARS // 2
+    half = max_chars // 2
     return f"{text[:half]}[{len(text) - 2 * half} characters omitted]{text[-half:]}"
+
+
+def escape_field(text: str, max_chars: int = MAX_LINE_CHARS) -> str:
+    """Escape ``text`` and cut off its end, so that the result has at most ``max_chars`` characters."""
+    escaped = escape(text[: max_chars + 1])
+    return escaped if len(escaped) <= max_chars else f"{escaped[: max_chars - 1]}…"
+
+
+def shorten_traceback(text: str) -> list[str]:
+    """Return the lines of a formatted traceback, each line and their total being bounded."""
+    return shorten("\n".join(map(shorten, text.split("\n"))), MAX_TRACEBACK_CHARS).split("\n")
 
 
 class LineFormatter(logging.Formatter):
@@ -47,7 +59,7 @@ class LineFormatter(logging.Formatter):
 
     def formatException(self, ei: logging._SysExcInfoType) -> str:
         # An exception's text may contain line breaks. The indentation keeps them from starting a record.
-        return "\n".join(f"  {escape(shorten(line))}" for line in super().formatException(ei).split("\n"))
+        return "\n".join(f"  {escape(line)}" for line in shorten_traceback(super().formatException(ei)))
 
 
 @dataclass(slots=True)

@@ -41,12 +41,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import KEYS, TEXTS, optional, takes
 from brokers.operations.placement import cannot, example, some
-from brokers.shared.authorization import (
-    ALL_CLUSTERS,
-    CLUSTER,
-    Access,
-    Resource,
-)
+from brokers.shared.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext, gettext_lazy, joined, ngettext
 from brokers.shared.translatable import gettext as _

@@ -27,12 +27,7 @@ from brokers.adapters.messages import Message
 from brokers.message_audit import record_message_access
 from brokers.operations.parameters import TEXT, Schema, takes
 from brokers.shared import trace_context
-from brokers.shared.authorization import (
-    CLUSTER,
-    SELECTED_QUEUES,
-    Access,
-    Requirement,
-)
+from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 

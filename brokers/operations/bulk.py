@@ -13,20 +13,8 @@ from django.utils.functional import Promise
 from brokers import models
 from brokers.adapters.base import Cluster, ClusterError, NotFound, Queue, QueueKey, Refused
 from brokers.operations import counted
-from brokers.operations.base import (
-    LATER,
-    WRITES_QUEUES,
-    Job,
-    Kind,
-    LongKind,
-    Params,
-    Plan,
-    Report,
-    Step,
-)
-from brokers.shared.authorization import (
-    Access,
-)
+from brokers.operations.base import LATER, WRITES_QUEUES, Job, Kind, LongKind, Params, Plan, Report, Step
+from brokers.shared.authorization import Access
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import ngettext

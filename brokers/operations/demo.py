@@ -19,14 +19,7 @@ from brokers.demo import shop, traffic
 from brokers.operations import runner, worker
 from brokers.operations.access import vhost_of
 from brokers.operations.backup import BackUp
-from brokers.operations.base import (
-    ADMINISTERS_CLUSTER,
-    Impossible,
-    Kind,
-    Plan,
-    Report,
-    refuse,
-)
+from brokers.operations.base import ADMINISTERS_CLUSTER, Impossible, Kind, Plan, Report, refuse
 from brokers.operations.parameters import takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, joined

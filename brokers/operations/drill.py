@@ -13,16 +13,7 @@ from brokers import models
 from brokers.adapters import VERSION
 from brokers.adapters.base import Cluster, Refused
 from brokers.operations import drill_stage as stages
-from brokers.operations.base import (
-    LATER,
-    WRITES_CLUSTER,
-    Job,
-    LongKind,
-    Params,
-    Plan,
-    Step,
-    refuse,
-)
+from brokers.operations.base import LATER, WRITES_CLUSTER, Job, LongKind, Params, Plan, Step, refuse
 from brokers.operations.drill_stage import DrillTarget, Fault, Moment
 from brokers.operations.evidence import Objective
 from brokers.operations.parameters import TEXT, optional, takes

@@ -28,10 +28,7 @@ from brokers.models import Operation
 from brokers.operations.base import Impossible, Job, LongKind, Plan, QueueKind, Step
 from brokers.operations.redrive import MESSAGES, choose, chosen_of, how_many
 from brokers.operations.retention import kept
-from brokers.shared.authorization import (
-    SELECTED_QUEUES,
-    Access,
-)
+from brokers.shared.authorization import SELECTED_QUEUES, Access
 from brokers.shared.encrypted_fields import masked
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext

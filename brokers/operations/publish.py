@@ -7,19 +7,10 @@ from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, NotNow, QueueKey, Refused
-from brokers.operations.base import (
-    WRITES_CLUSTER,
-    WRITES_QUEUES,
-    Kind,
-    Params,
-    Plan,
-    Report,
-)
+from brokers.operations.base import WRITES_CLUSTER, WRITES_QUEUES, Kind, Params, Plan, Report
 from brokers.operations.parameters import LONG_TEXT, OBJECT, TEXT, optional, takes
 from brokers.operations.routing_access import has_routing_headers
-from brokers.shared.authorization import (
-    Access,
-)
+from brokers.shared.authorization import Access
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy

@@ -31,12 +31,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import LONG_TEXT, NUMBER, NUMBERS, TEXT, TEXTS, optional, takes
 from brokers.operations.routing_access import has_routing_headers
-from brokers.shared.authorization import (
-    CLUSTER,
-    SELECTED_QUEUES,
-    Access,
-    Resource,
-)
+from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, joined, ngettext
 

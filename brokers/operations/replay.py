@@ -36,12 +36,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import LONG_TEXT, NUMBER, OBJECT, TEXT, TRUTH, optional, takes
 from brokers.operations.placement import some
-from brokers.shared.authorization import (
-    CLUSTER,
-    SELECTED_QUEUES,
-    Access,
-    Resource,
-)
+from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
 from brokers.templatetags.mq import duration, size

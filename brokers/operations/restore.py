@@ -37,10 +37,7 @@ from brokers.operations.base import (
     refuse,
 )
 from brokers.operations.parameters import KEYS, NUMBER, TEXT, TRUTH, optional, takes
-from brokers.shared.authorization import (
-    CLUSTER,
-    Access,
-)
+from brokers.shared.authorization import CLUSTER, Access
 from brokers.shared.translatable import gettext, gettext_lazy, ngettext
 from brokers.templatetags.mq import size
 

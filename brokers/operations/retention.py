@@ -18,10 +18,7 @@ from brokers import models
 from brokers.adapters.base import Cluster
 from brokers.operations.base import Kind, Plan, Report, refuse
 from brokers.operations.parameters import NUMBER, optional
-from brokers.shared.authorization import (
-    ALL_CLUSTERS,
-    Access,
-)
+from brokers.shared.authorization import ALL_CLUSTERS, Access
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop
 from brokers.templatetags.mq import duration

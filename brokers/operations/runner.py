@@ -15,10 +15,7 @@ from brokers.operations import KINDS, requirements_of, worker
 from brokers.operations.base import Kind, LongKind, Params, Plan, refuse, with_secret
 from brokers.operations.bulk import MANY_SUFFIX
 from brokers.shared import trace_context
-from brokers.shared.authorization import (
-    Principal,
-    authorize,
-)
+from brokers.shared.authorization import Principal, authorize
 from brokers.shared.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

@@ -19,10 +19,7 @@ from brokers.live.query_cache import asked
 from brokers.models import Operation
 from brokers.operations import KINDS, runner, target_in_words
 from brokers.operations.base import Kind, LongKind, Plan
-from brokers.shared.authorization import (
-    AccessDenied,
-    Requirement,
-)
+from brokers.shared.authorization import AccessDenied, Requirement
 from brokers.views.base import ClusterView
 from brokers.views.fields import LONGEST, whole
 

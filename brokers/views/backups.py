@@ -27,11 +27,7 @@ from brokers.operations.base import ADMINISTERS_CLUSTER
 from brokers.operations.export import taken_out
 from brokers.operations.restore import Restore
 from brokers.operations.verify import Verify
-from brokers.shared.authorization import (
-    MANAGE,
-    OPERATE,
-    VIEW,
-)
+from brokers.shared.authorization import MANAGE, OPERATE, VIEW
 from brokers.templatetags.parts import sentence
 from brokers.views.act import ActView, Unasked
 from brokers.views.backing_up import CHOICES, NO_MOMENT

@@ -17,13 +17,12 @@ from brokers.live import placement
 from brokers.live.page import Context, Page, Part, Rows
 from brokers.live.state import Delta, State
 from brokers.models import Cluster, Operation
-from brokers.operations.base import MANAGE
 from brokers.operations.leaders import AutomaticBalance, Rebalance
 from brokers.operations.maintenance import BringBack, DrainNode, KillNode, RestartNode
 from brokers.operations.membership import AddNode, OneNodeAMachine, RemoveNode, SpreadReplicas
 from brokers.operations.upgrade import Upgrade, versions
 from brokers.shared import naming
-from brokers.shared.authorization import VIEW
+from brokers.shared.authorization import MANAGE, VIEW
 from brokers.shared.installation import format_join_command
 from brokers.signals import acted
 from brokers.views.act import ActView, Unasked

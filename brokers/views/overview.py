@@ -24,9 +24,7 @@ from brokers.live.page import Context, Page, Part, RecentActivity, Rows
 from brokers.live.state import State
 from brokers.models import Cluster
 from brokers.operations.maintenance import DrainNode
-from brokers.shared.authorization import (
-    VIEW,
-)
+from brokers.shared.authorization import VIEW
 from brokers.views import navigation
 from brokers.views.demo import demo_guide
 from brokers.views.lag import longest_waiting

@@ -15,10 +15,7 @@ from brokers.adapters.base import ClusterError
 from brokers.live.page import AskingPage, Page
 from brokers.live.state import State
 from brokers.models import Cluster
-from brokers.shared.authorization import (
-    MANAGE,
-    VIEW,
-)
+from brokers.shared.authorization import MANAGE, VIEW
 from brokers.views.base import ClusterView, FormView
 from brokers.views.cluster_form import ClusterForm
 

@@ -30,9 +30,7 @@ from brokers.operations.access import (
 )
 from brokers.operations.base import Kind
 from brokers.operations.retention import RULES, SetRetention, all_kept, shortened
-from brokers.shared.authorization import (
-    MANAGE,
-)
+from brokers.shared.authorization import MANAGE
 from brokers.views.act import ActView, Unasked, looks
 from brokers.views.fields import LONGEST, whole
 from brokers.views.settings import SettingsPart

@@ -15,12 +15,7 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from brokers.models import Cluster
-from brokers.shared.authorization import (
-    ALL_CLUSTERS,
-    Principal,
-    Requirement,
-    authorize,
-)
+from brokers.shared.authorization import ALL_CLUSTERS, Principal, Requirement, authorize
 from brokers.signals import acted
 from monitoring import signals
 from monitoring.alerting import builtin

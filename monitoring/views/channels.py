@@ -13,9 +13,7 @@ from django.utils.translation import gettext as _
 
 from brokers.live.locale import zones
 from brokers.live.state import State
-from brokers.shared.authorization import (
-    MANAGE,
-)
+from brokers.shared.authorization import MANAGE
 from brokers.views.base import ClusterView, FormView
 from brokers.views.settings import SettingsPart
 from monitoring.models import Channel, Notification

@@ -13,9 +13,7 @@ from django.utils.translation import gettext as _
 
 from brokers.live.state import State
 from brokers.live.table import one_page, page_of
-from brokers.shared.authorization import (
-    MANAGE,
-)
+from brokers.shared.authorization import MANAGE
 from brokers.views.base import ClusterView
 from brokers.views.fields import read_filters
 from monitoring.models import Channel, Delivery, Notification

@@ -10,9 +10,7 @@ from django.shortcuts import get_object_or_404
 from django.utils.translation import gettext as _
 
 from brokers.live.state import State
-from brokers.shared.authorization import (
-    MANAGE,
-)
+from brokers.shared.authorization import MANAGE
 from brokers.views.base import ClusterView, FormView
 from monitoring.models import Channel, Route
 from monitoring.models.alerts import Severity

@@ -23,9 +23,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from brokers.adapters.base import ClusterError, ClusterUnavailable, NotFound
 from brokers.models import Cluster
-from brokers.shared.authorization import (
-    AccessDenied,
-)
+from brokers.shared.authorization import AccessDenied
 from brokers.views.base import authorized_cluster, page_requirements
 from mqconsole.people.address import client_address, network_of
 from mqconsole.people.models import ApiToken

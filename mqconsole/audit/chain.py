@@ -22,11 +22,11 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.sqlite3.base import DatabaseWrapper as SQLite
 from django.utils import timezone
 
+from brokers.engine.safe_log import escape_field
 from brokers.models import Operation
 from brokers.shared.trace_context import request_id
 from mqconsole.audit.context import Actor, actor
 from mqconsole.audit.models import Event, Head
-from mqconsole.telemetry.logs import escape
 
 logger = logging.getLogger(__name__)
 FILE: Final = "audit-head.jsonl"
@@ -124,11 +124,11 @@ def append(
             seq=head.seq + 1,
             at=timezone.now(),
             kind=kind,
-            actor=escape(who.name, 150),
-            token=escape(who.token, 100),
-            address=escape(who.address, 45),
+            actor=escape_field(who.name, 150),
+            token=escape_field(who.token, 100),
+            address=escape_field(who.address, 45),
             cluster=cluster,
-            subject=escape(subject, 700),
+            subject=escape_field(subject, 700),
             operation=operation,
             details=json.dumps(told, sort_keys=True, default=str),
             previous=head.digest,

@@ -18,12 +18,7 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from brokers.models import Cluster
-from brokers.shared.authorization import (
-    MANAGE,
-    OPERATE,
-    READ,
-    Principal,
-)
+from brokers.shared.authorization import MANAGE, OPERATE, READ, Principal
 from brokers.shared.encrypted_fields import EncryptedJSONField
 from brokers.signals import acted
 from mqconsole.people.roles import ADMIN, HANDLE, SHIPPED

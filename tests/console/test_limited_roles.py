@@ -24,9 +24,7 @@ from brokers.operations.publish import PublishMessage
 from brokers.operations.redrive import Redrive
 from brokers.operations.replay import ReplayKind
 from brokers.operations.topology import ReleaseDelayed
-from brokers.shared.authorization import (
-    Principal,
-)
+from brokers.shared.authorization import Principal
 from brokers.shared.reach import Reach
 from brokers.views.base import page_at
 from mqconsole.people.models import ApiToken, User

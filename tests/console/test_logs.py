@@ -13,10 +13,11 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
+from brokers.engine.safe_log import LineFormatter
 from brokers.models import Cluster
 from brokers.shared import trace_context
 from mqconsole.audit.models import Event
-from mqconsole.telemetry.logs import JsonFormatter, LineFormatter
+from mqconsole.telemetry.logs import JsonFormatter
 from tests.console.fake import FakeCluster
 
 logger = logging.getLogger("tests.logs")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,6 +20,7 @@ from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.scopes import Token
 from brokers.engine.node.oauth_settings import MAX_TOKEN_BYTES, OAuthSettings
 from brokers.engine.node.signing_keys import SigningKey, SigningKeys
+from brokers.engine.safe_log import unauthenticated_log
 
 NOT_BEFORE_LEEWAY_S: Final = 30
 """How far the provider's clock may be ahead. Expiry has no leeway."""
@@ -32,8 +32,6 @@ _JWT = re.compile(r"e[wy][\w-]{16,}\.[\w-]{16,}\.[\w-]*", re.ASCII)
 """Two base64url JSON objects and a signature. The minimum lengths exclude passwords such as ``eye.of.tiger``."""
 
 Done = Callable[[AmqpError | None], None]
-
-_log = logging.getLogger(__name__)
 
 
 class InvalidToken(ValueError):
@@ -101,7 +99,7 @@ class TokenLogins:
             token = verify(encoded, key, self._settings)
             self._check_identity(token, connection.token)
         except InvalidToken as error:
-            _log.warning("token from %s refused: %.300r", connection.peer, str(error))
+            unauthenticated_log.warning("token from %s refused: %.300r", connection.peer, str(error))
             done(False)
             return
         self.forget(connection)
