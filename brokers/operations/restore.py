@@ -95,6 +95,13 @@ class Restore(LongKind):
             found = difference(content.fitting(renaming.apply(definitions)), present)
             lines = (*_compared(found), *lines)
             lets_in = any(found.missing.get(section) for section in ACCESS)
+        if lets_in and not row.allows(ADMINISTERS_CLUSTER):
+            refuse(
+                gettext(
+                    "These definitions restore broker users or permissions, which requires an administrator. "
+                    "Restore without the definitions, or ask an administrator."
+                )
+            )
         return Plan(lines, tuple(warnings), params={**params, "lets_in": lets_in})
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:

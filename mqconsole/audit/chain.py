@@ -22,11 +22,11 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.sqlite3.base import DatabaseWrapper as SQLite
 from django.utils import timezone
 
-from brokers.engine.safe_log import escape_field
 from brokers.models import Operation
 from brokers.shared.trace_context import request_id
 from mqconsole.audit.context import Actor, actor
 from mqconsole.audit.models import Event, Head
+from mqconsole.telemetry.logs import escape_field
 
 logger = logging.getLogger(__name__)
 FILE: Final = "audit-head.jsonl"

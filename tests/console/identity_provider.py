@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import parse_qs, urlsplit
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
@@ -109,6 +110,7 @@ class Provider:
 def provider() -> Iterator[Provider]:
     """A provider for as long as the context lasts."""
     os.environ["AUTHLIB_INSECURE_TRANSPORT"] = "1"  # this machine's own traffic
+    from authlib.oidc.core.grants.util import generate_id_token
     from canaille import create_app
     from joserfc.jwk import JWKRegistry
 
@@ -131,7 +133,13 @@ def provider() -> Iterator[Provider]:
     thread = threading.Thread(target=server.serve_forever, name="identity provider", daemon=True)
     thread.start()
     try:
-        yield Provider(app, f"http://{host}")
+        # Canaille's access tokens have no jti claim. One that is refreshed within a second would equal its revoked
+        # predecessor and be rejected.
+        with patch(
+            "canaille.oidc.provider.generate_id_token",
+            lambda **claims: generate_id_token(**claims, nonce=uuid.uuid4().hex),
+        ):
+            yield Provider(app, f"http://{host}")
     finally:
         server.shutdown()
         server.server_close()

@@ -146,7 +146,7 @@ def test_who_was_deleted_comes_back_by_an_admin_alone(
     asked = {"what": "all", "definitions": "on", "typed": backup.cluster.name, "reason": "lost"}
     content.there = {**content.there, "users": []}
     answer = confirm(operator, address, asked)
-    assert (answer.status_code, "admins alone" in answer.content.decode()) == (409, True)
+    assert (answer.status_code, "requires an administrator" in answer.content.decode()) == (409, True)
     assert not Operation.objects.filter(kind="restore").exists()
     confirm(signed_in("admin"), address, asked)
     finished(Operation.objects.get(kind="restore"))

@@ -34,7 +34,7 @@ def _secrets(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -
     letters = FakeLetters(letter(1, "aa", SECRET, card=SECRET))
     monkeypatch.setattr(fake, "dead_letters", lambda: letters, raising=False)
     result = {"originals": [{"payload": SECRET, "headers": {}}]}
-    params = {"vhost": KEY[0], "name": KEY[1]}
+    params = {"vhost": KEY[0], "name": KEY[1], "edit": {"properties": {}}}
     Operation.objects.create(
         pk=1, cluster=row, kind="redrive", target=KEY[1], params=params, result=result, state="done"
     )
@@ -72,6 +72,6 @@ def test_who_may_not_read_messages_gets_none(person: Callable[[str], User]) -> N
 def test_the_api_keeps_to_it(person: Callable[[str], User], role: str, tells: bool) -> None:
     _, key = ApiToken.make(person(role), "deploy", "read", timezone.now() + timedelta(days=1))
     client = Client(headers={"Authorization": f"Bearer {key}"})
-    for path in ("operations/1", "operations"):
+    for path, expected in (("operations/1", tells), ("operations", False)):
         found = client.get(f"/api/v1/clusters/local/{path}").json()
-        assert (SECRET in json.dumps(found)) == tells
+        assert (SECRET in json.dumps(found)) == expected
