@@ -103,7 +103,7 @@ class Queue(rows.Queue):
 
     @property
     def is_internal(self) -> bool:
-        """Whether the queue is in the console's reserved virtual host, and therefore hidden from lists."""
+        """True if the queue is in the console's reserved virtual host, and therefore hidden from lists."""
         return self.vhost == CONSOLE_VHOST
 
     @property

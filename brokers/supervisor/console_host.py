@@ -19,7 +19,7 @@ from brokers.engine.files import write_atomically
 
 DATABASE: Final = "console.sqlite3"
 WORKER_GONE_TIMEOUT_S: Final = 20.0
-"""How long the worker of a machine that was just lost may still appear to be connected."""
+"""The time for which the worker of a lost machine may still appear to be connected."""
 CALL_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.5
 _TAKEOVER_FILE: Final = "console-takeover"

@@ -133,8 +133,7 @@ class Revocation:
                     self._metadata, connection.vhost, connection.principal, exchange, keys, WorkBudget()
                 )
             except AmqpError as error:
-                if (
-                    error.code != Reply.NOT_FOUND
-                ):  # A missing exchange is reported when the message is routed.
+                # A missing exchange is reported when the message is routed.
+                if error.code != Reply.NOT_FOUND:
                     raise
             yield

@@ -23,7 +23,7 @@ from brokers.engine.node.signing_keys import SigningKey, SigningKeys
 from brokers.engine.safe_log import unauthenticated_log
 
 NOT_BEFORE_LEEWAY_S: Final = 30
-"""How far the provider's clock may be ahead. Expiry has no leeway."""
+"""The tolerance for a provider whose clock is ahead. Expiry has no leeway."""
 EXPIRY_CHECK_INTERVAL_S: Final = 10.0
 """Timers use a monotonic clock and tokens the wall clock, which can jump."""
 MAX_USER_NAME_LENGTH: Final = 255
