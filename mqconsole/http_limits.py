@@ -63,6 +63,25 @@ def max_body_bytes(session_key: str) -> int:
         connections.close_all()
 
 
+class SendBufferMonitor:
+    """Tracks the notifications by which a transport reports a full send buffer, and passes them on."""
+
+    def __init__(self, producer: Any) -> None:
+        self.is_full = False
+        self._producer = producer
+
+    def pauseProducing(self) -> None:
+        self.is_full = True
+        self._producer.pauseProducing()
+
+    def resumeProducing(self) -> None:
+        self.is_full = False
+        self._producer.resumeProducing()
+
+    def stopProducing(self) -> None:
+        self._producer.stopProducing()
+
+
 class LimitedConnection(ProtocolWrapper):
     """One connection, also after an upgrade to a websocket. It is aborted if a request arrives too slowly."""
 
@@ -72,6 +91,15 @@ class LimitedConnection(ProtocolWrapper):
         self.is_responding = False
         self.is_rejected = False
         self._deadline: Any = None
+        self._send_buffer: SendBufferMonitor | None = None
+
+    @property
+    def has_unread_response(self) -> bool:
+        return self._send_buffer is not None and self._send_buffer.is_full
+
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
+        self._send_buffer = SendBufferMonitor(producer)
+        super().registerProducer(self._send_buffer, streaming)
 
     def makeConnection(self, transport: Any) -> None:
         super().makeConnection(transport)
@@ -128,6 +156,11 @@ class LimitedRequest(WebRequest):
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
         if self._connection.is_rejected:
+            return
+        if self._connection.has_unread_response:
+            # Daphne ignores back-pressure, so the responses to pipelined requests would accumulate in memory.
+            self._connection.is_rejected = True
+            self._connection.abortConnection()
             return
         if self._is_looking_up:
             self._postponed = command, path, version

@@ -51,13 +51,20 @@ class ClusterAdmin(admin.ModelAdmin):
 
 @admin.register(Operation)
 class OperationAdmin(ReadOnlyAdmin):
-    """What operators did."""
+    """Lists operations without their parameters, plans and results, which can include message contents."""
 
     list_display = ("created", "kind", "target", "cluster", "state", "who", "reason")
     list_filter = ("state", "kind", "cluster", "created")
     search_fields = ("target", "reason", "error", "who__username")
     date_hierarchy = "created"
     list_select_related = ("cluster", "who")
+    fields = (*list_display, "step", "error", "started", "finished")
+
+    def lookup_allowed(self, lookup: str, value: Any, request: HttpRequest | None = None) -> bool:
+        """Allow only the list's own filters. Django would accept any field, such as ``result__icontains``."""
+        return lookup.partition("__")[0] in self.list_filter and super().lookup_allowed(
+            lookup, value, request
+        )
 
 
 @admin.register(Event)

@@ -30,6 +30,7 @@ from brokers.live.locale import Locale, current
 from brokers.live.query_cache import CachedAnswer, asked
 from brokers.live.state import Delta, State
 from brokers.live.watcher import state_of
+from brokers.operations import operations_of
 from brokers.shared.naming import queue_name
 
 T = TypeVar("T")
@@ -215,7 +216,7 @@ class RecentActivity:
     @cached_property
     def operations(self) -> list[models.Operation]:
         """Newest first."""
-        found = self._cluster.operations.select_related("who")
+        found = operations_of(self._cluster).select_related("who")
         if self._queue is not None:
             vhost, name = self._queue
             found = found.filter(params__vhost=vhost, params__name=name)

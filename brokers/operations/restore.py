@@ -28,7 +28,6 @@ from brokers.operations.backup import (
 )
 from brokers.operations.base import (
     ADMINISTERS_CLUSTER,
-    WRITES_CLUSTER,
     Job,
     LongKind,
     Params,
@@ -58,7 +57,8 @@ class Restore(LongKind):
 
     name: ClassVar[str] = "restore"
     title = gettext_lazy("Restore")
-    access = WRITES_CLUSTER
+    # Renaming diverts the saved messages, and restored bindings and policies divert future ones.
+    access = Access(reads=(CLUSTER,), writes=(CLUSTER,))
     parameters = takes(
         backup=TEXT,
         definitions=optional(TRUTH, True),
@@ -105,9 +105,7 @@ class Restore(LongKind):
         return Plan(lines, tuple(warnings), params={**params, "lets_in": lets_in})
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
-        owner = owner_of_backup(row, params["backup"])
-        if owner != CLUSTER or params.get("prefix") or params.get("names"):
-            yield Access(reads=(owner,))  # the messages go to other queues than they came from
+        yield Access(reads=(owner_of_backup(row, params["backup"]),))
         if params.get("lets_in"):
             yield ADMINISTERS_CLUSTER
 

@@ -134,7 +134,9 @@ class ForcedRecovery:
                 "the topology and all queues have a majority without these nodes, so nothing has to be given "
                 "up: remove them on the page Nodes"
             )
-        self._say(f"Permanently lost: {', '.join(lost) or 'no node'}. Left: {', '.join(self._left.values())}.\n")
+        self._say(
+            f"Permanently lost: {', '.join(lost) or 'no node'}. Left: {', '.join(self._left.values())}.\n"
+        )
         self._say("\n".join(f"  {line}" for line in missing))
         self._say(
             "\nWhat was acknowledged from those times on may be delivered again, and what other queues\n"

@@ -322,17 +322,14 @@ def test_an_unlisted_backup_needs_access_to_all_clusters(grant: Grant, backup: B
     assert all(is_allowed(unlimited, kind, params) for kind, params in requests)
 
 
-def test_restoring_under_other_names_needs_read_access_and_restoring_users_needs_an_administrator(
+def test_restoring_needs_read_access_and_restoring_users_needs_an_administrator(
     grant: Grant, backup: Backup
 ) -> None:
-    user, params = grant(OPERATE), {"backup": backup.name}
+    params = {"backup": backup.name}
+    assert not is_allowed(grant(OPERATE), "restore", params)
+    user = grant(READ)
     assert is_allowed(user, "restore", params)
-    for more in (
-        {"prefix": "team-a."},
-        {"names": [["queue", "/", "orders", "team-a.orders"]]},
-        {"lets_in": True},
-    ):
-        assert not is_allowed(user, "restore", {**params, **more})
+    assert not is_allowed(user, "restore", {**params, "lets_in": True})
     assert is_allowed(grant(MANAGE), "restore", {**params, "lets_in": True})
 
 
@@ -365,3 +362,25 @@ def test_a_websocket_that_shows_message_contents_is_audited(
     page_at(DEAD_LETTERS, person("observer"))
     page_at(DEAD_LETTERS, person("viewer"))
     assert message_events() == [("messages.viewed", "the-viewer", "orders.dead")]
+
+
+def test_the_django_admin_neither_shows_nor_searches_message_contents(
+    row: Cluster, signed_in: Callable[[str], Client]
+) -> None:
+    stored = {key: {"payload": SECRET} for key in ("params", "plan", "result", "cursor")}
+    operation = Operation.objects.create(cluster=row, kind="publish", target="hello", **stored)
+    admin, url = signed_in("admin"), "/admin/brokers/operation/"
+    response = admin.get(f"{url}{operation.pk}/change/")
+    assert response.status_code == 200
+    assert SECRET not in response.content.decode()
+    assert admin.get(url, {"state__exact": "done", "cluster__id__exact": row.pk}).status_code == 200
+    for field in stored:
+        assert admin.get(url, {f"{field}__icontains": SECRET}).status_code == 400
+
+
+def test_a_queue_page_lists_only_operations_within_the_users_scope(grant: Grant, row: Cluster) -> None:
+    params = {"vhost": "/", "name": "hello", "to_queue": "payroll"}
+    operation = Operation.objects.create(cluster=row, kind="replay", target="hello", params=params)
+    url, link = "/clusters/local/queues/~2F/hello/", f"/operations/{operation.pk}/"
+    assert link not in browser_of(grant(queues="hello")).get(url).content.decode()
+    assert link in browser_of(grant(queues="payroll")).get(url).content.decode()

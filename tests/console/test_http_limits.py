@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -202,3 +204,21 @@ def test_a_client_cannot_set_the_root_path(server: Server) -> None:
             b"GET /account/ HTTP/1.1\r\nHost: localhost\r\nDaphne-Root-Path: //evil.example\r\n\r\n"
         )
         assert b"\r\nLocation: /login/" in client.recv(4096)
+
+
+def test_pipelined_requests_do_not_queue_responses_for_a_client_that_reads_none(server: Server) -> None:
+    request = b"GET /static/admin/js/vendor/xregexp/xregexp.js HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    with socket.socket() as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        client.connect(("127.0.0.1", server.port))
+        client.sendall(request * 200)
+        poller = select.poll()
+        poller.register(client, select.POLLHUP)
+        assert poller.poll(PATIENCE * 1000), "the server kept the connection"
+
+
+def test_large_responses_keep_a_connection_whose_client_reads_them(server: Server) -> None:
+    with closing(HTTPConnection("127.0.0.1", server.port, timeout=PATIENCE)) as client:
+        for _ in range(5):
+            client.request("GET", "/static/admin/js/vendor/xregexp/xregexp.js")
+            assert len(client.getresponse().read()) > 256 << 10
