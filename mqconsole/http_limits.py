@@ -159,6 +159,9 @@ class LimitedRequest(WebRequest):
             return
         if self._connection.has_unread_response:
             # Daphne ignores back-pressure, so the responses to pipelined requests would accumulate in memory.
+            self._connection.factory.warn(
+                "closing a connection that sends requests without reading the responses; disable HTTP pipelining"
+            )
             self._connection.is_rejected = True
             self._connection.abortConnection()
             return
@@ -231,7 +234,7 @@ class LimitedFactory(HTTPFactory):
     def __init__(self, server: Any) -> None:
         super().__init__(server)
         self._open: Counter[str] = Counter()
-        self._next_warning = 0.0
+        self._next_warning: dict[str, float] = {}
         # Daphne reads these after it has created this factory.
         server.websocket_max_message_size = server.websocket_max_frame_size = MAX_WEBSOCKET_MESSAGE_BYTES
         if server.action_logger is not None:
@@ -245,7 +248,12 @@ class LimitedFactory(HTTPFactory):
         host = getattr(addr, "host", "")
         network = None if is_trusted_proxy(host) else network_of(host)
         if network is not None and self._open[network] >= settings.MQ_HTTP_CONNECTIONS:
-            self._warn(network)
+            self.warn(
+                "rejecting connections from %s, which has %d open; raise MQ_HTTP_CONNECTIONS, or add the address "
+                "to MQ_TRUSTED_PROXIES if it is a reverse proxy",
+                network,
+                self._open[network],
+            )
             return None
         protocol = super().buildProtocol(addr)
         protocol.requestFactory = LimitedRequest
@@ -263,15 +271,11 @@ class LimitedFactory(HTTPFactory):
             if not self._open[connection.network]:
                 del self._open[connection.network]
 
-    def _warn(self, network: str) -> None:
-        if (now := self.reactor.seconds()) >= self._next_warning:
-            self._next_warning = now + WARNING_INTERVAL_S
-            logger.warning(
-                "rejecting connections from %s, which has %d open; raise MQ_HTTP_CONNECTIONS, or add the address "
-                "to MQ_TRUSTED_PROXIES if it is a reverse proxy",
-                network,
-                self._open[network],
-            )
+    def warn(self, template: str, *args: object) -> None:
+        """Log a warning, at most once per ``WARNING_INTERVAL_S`` for each ``template``."""
+        if (now := self.reactor.seconds()) >= self._next_warning.get(template, 0.0):
+            self._next_warning[template] = now + WARNING_INTERVAL_S
+            logger.warning(template, *args)
 
 
 def _log_access(write: Any, protocol: str, action: str, details: dict[str, Any]) -> None:

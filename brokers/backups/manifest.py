@@ -19,7 +19,7 @@ from brokers.shared.translatable import gettext as _
 
 FORMAT: Final = 5
 """Format 2 added delayed exchanges and ``left_out``, format 3 histories, format 4 partial backups, and format 5
-the console's database."""
+the console's database and keyed digests."""
 FILE_NAME: Final = "manifest.json"
 HOLDS: Final = "manifest"
 MAX_MANIFEST: Final = 256 << 20

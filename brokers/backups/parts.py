@@ -20,6 +20,7 @@ from brokers.shared.translatable import gettext as _
 PART_BYTES: Final = 32 << 20
 """Bytes of messages after which a part is closed; a single message may be longer."""
 LEVEL: Final = 3
+KEYED_PREFIX: Final = "hmac:"
 
 
 class Digest:
@@ -40,6 +41,17 @@ class Digest:
         """In hexadecimal."""
         return hashlib.sha256(self._content.digest() + self._lengths.digest()).hexdigest()
 
+    def for_manifest(self, keys: Keys) -> str:
+        """Return the digest to store. Manifests are not encrypted, and a plain digest would confirm guesses."""
+        if keys.encrypting is None:
+            return self.hexdigest()
+        return KEYED_PREFIX + keys.sign(f"messages {self.hexdigest()}".encode())
+
+    def matches(self, file: File, keys: Keys) -> bool:
+        """Return whether these are the messages that the manifest lists for ``file``."""
+        expected = self.for_manifest(keys) if file.digest.startswith(KEYED_PREFIX) else self.hexdigest()
+        return (self.messages, expected) == (file.messages, file.digest)
+
 
 def part_path(queue: int, part: int) -> str:
     """The name of a queue's file."""
@@ -56,7 +68,7 @@ def put(store: Store, keys: Keys, backup: str, path: str, raw: bytes, digest: Di
         raw=len(raw),
         sha256=hashlib.sha256(packed).hexdigest(),
         messages=digest.messages if digest else 0,
-        digest=digest.hexdigest() if digest else "",
+        digest=digest.for_manifest(keys) if digest else "",
     )
 
 
@@ -114,7 +126,7 @@ def unpacked(packed: bytes, what: str, size: int | None = None) -> bytes:
         raise BackupError(_("%(what)s can't be unpacked: %(why)s") % {"what": what, "why": error}) from error
 
 
-def blocks(raw: bytes, file: File) -> list[MessageBlock]:
+def blocks(raw: bytes, file: File, keys: Keys) -> list[MessageBlock]:
     """The messages of a part. Raises BackupError when they are not what the manifest says."""
     reader = BlockReader()
     try:
@@ -124,8 +136,7 @@ def blocks(raw: bytes, file: File) -> list[MessageBlock]:
         raise BackupError(
             _("%(file)s holds no sound messages: %(why)s") % {"file": file.path, "why": error}
         ) from error
-    digest = Digest(found)
-    if digest.messages != file.messages or digest.hexdigest() != file.digest:
+    if not Digest(found).matches(file, keys):
         raise BackupError(_("%(file)s holds other messages than its manifest says") % {"file": file.path})
     return found
 

@@ -23,7 +23,7 @@ class BackupReader:
     def __init__(self, store: Store, name: str, keys: Keys) -> None:
         self.manifest: Manifest = read(store, name, keys)
         self._store = store
-        self._keys = keys
+        self.keys = keys
         if self.manifest.encrypted and keys.encrypting is None:
             raise BackupError(
                 _("backup %(name)s is encrypted: set MQ_BACKUP_KEY to the key it was made with")
@@ -53,11 +53,11 @@ class BackupReader:
 
     def part(self, file: File) -> list[MessageBlock]:
         """The messages of one file."""
-        return blocks(self._get(file), file)
+        return blocks(self._get(file), file, self.keys)
 
     def _get(self, file: File) -> bytes:
         encrypted = self.manifest.encrypted
-        return get(self._store, self._keys, self.manifest.name, file, encrypted=encrypted)
+        return get(self._store, self.keys, self.manifest.name, file, encrypted=encrypted)
 
 
 def chosen(manifest: Manifest, selection: Selection) -> list[SavedQueue]:

@@ -32,6 +32,7 @@ from brokers.shared.authorization import SELECTED_QUEUES, Access
 from brokers.shared.encrypted_fields import masked
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
+from brokers.signals import acted
 from brokers.templatetags.mq import duration, size
 
 PAGE: Final = 200
@@ -151,6 +152,17 @@ def _line(message: Message, messages: Messages, queue: tuple[str, str]) -> Itera
         odd = data[whole:]
         yield base64.b64encode(data[:whole])
     yield base64.b64encode(odd) + b'"}\n'
+
+
+def record_download(operation: models.Operation) -> None:
+    """Record in the audit log that the file of the export ``operation`` left the console."""
+    acted.send(
+        models.Operation,
+        kind="exports.taken",
+        subject=operation.target,
+        cluster=operation.cluster.slug,
+        operation=operation.pk,
+    )
 
 
 def taken_out(cluster: models.Cluster, who: Any, *, hashes: bool) -> Definitions:

@@ -216,9 +216,11 @@ def _prove_queue(
     digests = []
     for group in recut(_read_back(content, target.key), [part.messages for part in queue.parts]):
         digest = Digest(group)
-        digests.append((digest.messages, digest.hexdigest()))
+        digests.append(digest)
         yield digest.messages
-    if digests != [(part.messages, part.digest) for part in queue.parts]:
+    if len(digests) != len(queue.parts) or not all(
+        digest.matches(part, archive.keys) for digest, part in zip(digests, queue.parts, strict=True)
+    ):
         raise BackupError(
             gettext("queue %(name)r of vhost %(vhost)r did not come back as it was saved")
             % {"name": queue.name, "vhost": queue.vhost}

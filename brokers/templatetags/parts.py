@@ -21,6 +21,7 @@ from brokers.shared import naming
 from brokers.shared.authorization import Access, Resource
 from brokers.shared.reach import Reach
 from brokers.views import client_snippets, navigation
+from brokers.views.base import is_open
 
 register = template.Library()
 
@@ -76,6 +77,13 @@ def opens(context: template.Context, url_name: str, *args: object, **query: obje
         'href="{0}" hx-get="{0}" hx-target="#dialog" hx-swap="innerHTML"',
         f"{address}?{said}" if said else address,
     )
+
+
+@register.simple_tag(takes_context=True)
+def may_open(context: template.Context, url_name: str, *args: object) -> bool:
+    """Return whether the user may open this page or dialog. Do not use it in live parts, which users share."""
+    cluster = context["cluster"]
+    return is_open(cluster, reverse(url_name, args=(cluster.slug, *args)))
 
 
 @register.simple_tag(takes_context=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
+from urllib.parse import unquote
 
 from django.contrib import messages
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict
@@ -91,9 +92,10 @@ class ClusterView(StepUpMixin, View):
         return render(self.request, template if self.in_dialog else page, whole, status=status)
 
     def back(self) -> str:
-        """Where the dialog was opened."""
+        """Return the page that opens the dialog, or the list of queues if the user may not see that page."""
         page, *names = self.parent
-        return reverse(page, args=(self.cluster.slug, *(self.names[name] for name in names)))
+        parent = reverse(page, args=(self.cluster.slug, *(self.names[name] for name in names)))
+        return parent if is_open(self.cluster, parent) else reverse("queues", args=(self.cluster.slug,))
 
     def lead(self, to: str, *args: object) -> HttpResponse:
         """To another page, also out of a dialog."""
@@ -194,10 +196,22 @@ def authorized_cluster(
     clusters = Cluster.objects.reached_by(principal, requirements[0].permission, names["cluster"])
     if not clusters:
         raise Http404(f"there is no cluster {names['cluster']!r:.60}")
-    if queue := _queue_in(names):
-        requirements = [resolved for required in requirements for resolved in required.resolve([queue])]
-    clusters[0].authorize(requirements)
+    clusters[0].authorize(_for_url(requirements, names))
     return clusters[0]
+
+
+def is_open(cluster: Cluster, path: str) -> bool:
+    """Return whether the principal of ``cluster`` may open the page or dialog at the URL ``path``."""
+    match: Any = resolve(unquote(path))
+    return cluster.allows(_for_url(match.func.view_class.requirements(), match.kwargs))
+
+
+def _for_url(requirements: Sequence[Requirement], names: Mapping[str, Any]) -> Sequence[Requirement]:
+    """Resolve ``SELECTED_QUEUES`` to the queue in the URL parameters ``names``, if they name one."""
+    queue = _queue_in(names)
+    if queue is None:
+        return requirements
+    return [resolved for required in requirements for resolved in required.resolve([queue])]
 
 
 def _queue_in(names: Mapping[str, Any]) -> QueueKey | None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
-from django.urls import NoReverseMatch, resolve, reverse
+from django.urls import NoReverseMatch, reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from brokers.models import Cluster
+from brokers.views.base import is_open
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +105,6 @@ def groups_for(cluster: Cluster) -> Iterator[list[tuple[Section, str]]]:
         ]
         if found:
             yield found
-
-
-def is_open(cluster: Cluster, address: str) -> bool:
-    """Return whether the principal of ``cluster`` may open the page at ``address``, which names no queue."""
-    view: Any = resolve(address).func
-    return cluster.allows(view.view_class.requirements())
 
 
 def _address(name: str, slug: str) -> str:

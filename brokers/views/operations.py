@@ -25,7 +25,6 @@ from brokers.operations.move import MoveVHost, rows_of
 from brokers.operations.redrive import Redrive, came_back_to, run_search
 from brokers.shared import spreadsheet
 from brokers.shared.word_search import found_in
-from brokers.signals import acted
 from brokers.templatetags.mq import words_of
 from brokers.views.base import ClusterView
 from brokers.views.download import as_file, in_pieces
@@ -111,6 +110,7 @@ class OperationPage(Page):
             "missing": operation is None,
             "moving": rows_of(operation.cursor) if operation and operation.kind == MoveVHost.name else (),
             "originals": operation.result.get("originals") if operation and is_readable else (),
+            "is_readable": is_readable,
             "came_back_to": came_back_to(redrive.params, redrive.result) if redrive else (),
             "run_search": run_search(redrive.params.get("run", "")) if redrive else "",
             "exported": operation is not None and export.path_of(operation.pk).exists(),
@@ -162,13 +162,7 @@ class ExportedView(ClusterView):
         path = export.path_of(operation.pk)
         if not path.exists():
             raise Http404("the file was deleted after its time")
-        acted.send(
-            Operation,
-            kind="exports.taken",
-            subject=operation.target,
-            cluster=self.cluster.slug,
-            operation=operation.pk,
-        )
+        export.record_download(operation)
         name = f"{operation.params['name']}-{operation.pk}.jsonl"
         return in_pieces(request, export.read(path), name, path.stat().st_size, "application/x-ndjson")
 

@@ -21,7 +21,7 @@ COLUMNS: Final = (
 
 def chosen(filters: Mapping[str, str]) -> QuerySet[Event]:
     """Events, newest first, by ``kind`` (or its beginning, as in ``people``), ``actor``, ``cluster``, ``q`` (words
-    of subject or details), ``since`` and ``until`` (ISO 8601). Raises ``ValueError`` for a moment that is none.
+    of kind, subject or details), ``since`` and ``until`` (ISO 8601). Raises ``ValueError`` for an invalid time.
     """
     found = Event.objects.all()
     if kind := filters.get("kind"):
@@ -29,7 +29,7 @@ def chosen(filters: Mapping[str, str]) -> QuerySet[Event]:
     for name in ("actor", "cluster"):
         if value := filters.get(name):
             found = found.filter(**{name: value})
-    found = found.filter(found_in(filters.get("q", ""), "subject", "details"))
+    found = found.filter(found_in(filters.get("q", ""), "kind", "subject", "details"))
     if since := filters.get("since"):
         found = found.filter(at__gte=_moment(since))
     if until := filters.get("until"):

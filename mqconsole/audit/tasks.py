@@ -29,8 +29,7 @@ def _enter_reports() -> None:
     for report in invitations(settings.MQ_HOME):
         _enter(INVITED, "mqconsole cluster invite", report)
     for report in rotations(settings.MQ_HOME):
-        subject = f"mqconsole cluster rotate {report['credential']}"
-        _enter(f"credentials.rotation-{report['state']}", subject, report)
+        _enter(f"credentials.rotation-{report['state']}", report["credential"], report)
     for report in recoveries(settings.MQ_HOME):
         subject = ", ".join(report["lost"]) or "mqconsole cluster recover"
         _enter(GIVEN_UP, subject, report, missing=" ".join(report["missing"][:LINES]))

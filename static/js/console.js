@@ -84,8 +84,10 @@
 
   // --- requests that failed
   document.addEventListener("htmx:responseError", (event) => {
-    const { status } = event.detail.xhr;
-    say(status === 403 ? words.denied : words.failed.replace("{status}", status), words.reload);
+    const { status, responseText } = event.detail.xhr;
+    const denial = status === 403 && new DOMParser().parseFromString(responseText, "text/html").getElementById("denial");
+    if (denial) say(denial.textContent);
+    else say(status === 403 ? words.denied : words.failed.replace("{status}", status), words.reload);
   });
   document.addEventListener("htmx:sendError", () => say(words.unreachable));
 

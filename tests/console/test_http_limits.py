@@ -215,6 +215,7 @@ def test_pipelined_requests_do_not_queue_responses_for_a_client_that_reads_none(
         poller = select.poll()
         poller.register(client, select.POLLHUP)
         assert poller.poll(PATIENCE * 1000), "the server kept the connection"
+    assert "without reading the responses" in server.log.read_text()
 
 
 def test_large_responses_keep_a_connection_whose_client_reads_them(server: Server) -> None:

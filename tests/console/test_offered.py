@@ -7,6 +7,7 @@ from html.parser import HTMLParser
 from typing import Final
 
 import pytest
+from django.contrib.auth.models import Group
 from django.test import Client
 from django.urls import Resolver404, resolve, reverse
 
@@ -34,7 +35,13 @@ VOID: Final = {
     "track",
     "wbr",
 }
-HIDDEN: Final = {"viewer": {"operators-only", "pick", "admins-only"}, "operator": {"admins-only"}}
+NON_READER: Final = "non-reader"
+"""A custom role that operates without ``read_messages``."""
+HIDDEN: Final = {
+    "viewer": {"operators-only", "pick", "admins-only"},
+    "operator": {"admins-only"},
+    NON_READER: {"admins-only"},
+}
 """What the style sheet hides from a role."""
 
 
@@ -89,6 +96,8 @@ def busy(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize("role", HIDDEN)
 @pytest.mark.usefixtures("busy")
 def test_a_role_is_offered_only_what_it_may(signed_in: Callable[[str], Client], role: str) -> None:
+    operates = Group.objects.get(name="operator").permissions.exclude(codename="read_messages")
+    Group.objects.create(name=NON_READER).permissions.set(operates)
     client = signed_in(role)
     user = User.objects.get()
     wrong = {}

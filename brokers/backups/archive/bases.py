@@ -148,7 +148,7 @@ class BaseReader:
     def messages(self) -> Iterator[MessageBlock]:
         """What was unsettled, in order."""
         for part in self._parts:
-            yield from blocks(self._get(part), part)
+            yield from blocks(self._get(part), part, self._keys)
 
     def _get(self, file: File) -> bytes:
         return get(self._store, self._keys, self._archive, file, encrypted=self._encrypted)

@@ -36,8 +36,10 @@ class Command(QueueCommand):
             return
         carry_out(operation, self)
         file = export.path_of(operation.pk)
-        if options["output"] is not None and operation.state == Operation.State.DONE:
-            file = Path(shutil.copyfile(file, options["output"]))
+        if operation.state == Operation.State.DONE:
+            export.record_download(operation)
+            if options["output"] is not None:
+                file = Path(shutil.copyfile(file, options["output"]))
         report(self, operation, options["json"], file=str(file))
         if not options["json"]:
             self.stdout.write(str(file))

@@ -86,6 +86,16 @@ def test_nothing_readable_is_stored(store: Store, keys: Keys, manifest: Manifest
     assert b"xxxx" not in part_file(tmp_path).read_bytes()
 
 
+def test_the_manifest_of_an_encrypted_backup_confirms_no_guess_of_the_messages(
+    store: Store, keys: Keys, manifest: Manifest
+) -> None:
+    digest, (part,) = Digest(BLOCKS), manifest.queues[0].parts
+    assert digest.hexdigest().encode() not in store.read(NAME, "manifest.json", 1 << 20)
+    assert digest.matches(part, keys)
+    assert digest.matches(replace(part, digest=digest.hexdigest()), keys)  # as written before format 5
+    assert not Digest(BLOCKS[::-1]).matches(part, keys)
+
+
 @pytest.mark.parametrize("at", [0, 20, -1])
 def test_one_bit_of_a_file(store: Store, keys: Keys, manifest: Manifest, tmp_path: Path, at: int) -> None:
     data = bytearray(part_file(tmp_path).read_bytes())
