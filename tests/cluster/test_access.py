@@ -9,7 +9,7 @@ import pika
 import pytest
 from pika.exceptions import AMQPConnectionError, ChannelClosedByBroker, ConnectionClosedByBroker
 
-from tests.cluster.clients import channel_on, connect, get, wait_until_closed
+from tests.cluster.clients import channel_on, connect, count, get, wait_until_closed
 from tests.cluster.harness import Cluster
 from tests.console.identity_provider import Provider, provider
 
@@ -108,3 +108,28 @@ def test_a_token_is_used_narrowed_and_refused(cluster: Cluster, identity_provide
 
     with pytest.raises(ConnectionClosedByBroker, match="New secret was refused"):
         connection.update_secret(token("mallory", *scopes), "refresh")
+
+
+def test_a_paused_node_delivers_nothing_that_was_published_after_a_revocation(cluster: Cluster) -> None:
+    add_user(cluster)
+    queues, bodies = [f"paused{number}" for number in range(4)], []
+    connection = connect(cluster, "node3", LOGIN)
+    consuming = connection.channel()
+    with channel_on(cluster, "node1") as channel:
+        for queue in queues:
+            channel.queue_declare(queue, durable=True)
+            consuming.basic_consume(queue, lambda *delivery: bodies.append(delivery[3]), auto_ack=True)
+        channel.tx_select()
+        cluster.pause("node3")
+        try:
+            cluster.control.call("delete_permissions", {"user": "anna", "vhost": "/"}, node="node1")
+            for queue in queues * 250:
+                channel.basic_publish("", queue, b"secret")
+            channel.tx_commit()
+        finally:
+            cluster.resume("node3")
+        assert wait_until_closed(cluster, connection)[0] == 320
+        cluster.wait_for(
+            lambda: sum(count(channel, queue) for queue in queues) == 1000 or None, "all messages are ready"
+        )
+    assert not bodies

@@ -11,6 +11,9 @@ These are quorum leases (Moraru, Andersen and Kaminsky, SoCC 2014), so they surv
 The two majorities intersect, so a node that holds the lease has applied every acknowledged change. Nodes compare
 only durations, never clock readings. The argument assumes that their clocks run at about the same rate.
 
+A node whose log stays undecided issues *read grants* instead. Fences wait for them like for any other grant, so
+they prove the same. They permit deliveries but no routing, so consumers can drain queues while disks are stalled.
+
 This module does no I/O. See docs/decisions/0082-partitions.md.
 """
 
@@ -49,6 +52,8 @@ class FrameType(IntEnum):
     """The clock reading from ``RENEW``, the grantor's applied index."""
     RELEASE = 4
     """The sender is shutting down and will not use its grants again."""
+    READ_GRANT = 5
+    """Like ``GRANT``, but counts only for ``is_current``. Requires ``peers.READ_GRANT_FORMAT``."""
 
 
 _HEADER = Struct(">BQQ")
@@ -100,6 +105,8 @@ class TopologyLease:
         """The voters of the metadata group."""
         self._peers: dict[int, bool] = {}
         """Connected peers, and whether each supports leases."""
+        self._read_grant_peers: set[int] = set()
+        """Connected peers that support read grants."""
         self.released: set[int] = set()
         """Peers that have announced their shutdown."""
         self._peer_clocks: dict[int, int] = {}
@@ -114,8 +121,10 @@ class TopologyLease:
         self._expires_at = -inf
         self._grants: dict[int, float] = {}
         """When each peer's usable grant expires."""
-        self._early_grants: dict[int, tuple[int, float]] = {}
-        """Index and expiry of grants whose index is not applied yet."""
+        self._current_until = -inf
+        self._read_grants: dict[int, float] = {}
+        self._early_grants: dict[int, tuple[FrameType, int, float]] = {}
+        """Type, index and expiry of grants whose index is not applied yet."""
 
         self._issued: dict[int, tuple[int, float]] = {}
         """Index and expiry of the latest grant to each peer."""
@@ -133,8 +142,13 @@ class TopologyLease:
     # -- Holding the lease ----------------------------------------------------------------------------
 
     def is_valid(self) -> bool:
-        """Return whether this node has applied every topology change that was acknowledged before now."""
+        """Return whether this node may route: it ``is_current``, and no change has stayed undecided for long."""
         return self._clock() < self._expires_at
+
+    def is_current(self) -> bool:
+        """Return whether this node has applied every topology change that was acknowledged before now."""
+        now = self._clock()
+        return now < self._expires_at or now < self._current_until
 
     def activate(self) -> None:
         """Start to hold and grant leases.
@@ -149,7 +163,7 @@ class TopologyLease:
     def release(self) -> None:
         """Give up the lease permanently, so that peers need not wait for it to expire."""
         self._is_active = False
-        self._expires_at = -inf
+        self._expires_at = self._current_until = -inf
         for node, supports_leases in self._peers.items():
             if supports_leases:
                 self._send_frame(node, FrameType.RELEASE, 0, 0)
@@ -157,6 +171,11 @@ class TopologyLease:
     def _update_expiry(self, now: float) -> None:
         if not self._is_active or not self.voters:
             return
+        read_expiries = sorted(
+            now + LEASE_S if v == self._me else max(self._grants.get(v, -inf), self._read_grants.get(v, -inf))
+            for v in self.voters
+        )
+        self._current_until = max(self._current_until, read_expiries[-self._quorum])
         # An entry that was undecided during the lapse may still commit. Clients must not see the state before it.
         if self._expires_at <= now and self._decided_at < self._expires_at:
             return
@@ -193,6 +212,7 @@ class TopologyLease:
                 self._unknown_grants_expire_at = now + LEASE_S * DRIFT_FACTOR
             self.voters = status.voters
             self._grants.clear()
+            self._read_grants.clear()
             self._early_grants.clear()
         if not status.term:
             self._checkpoint = None
@@ -223,11 +243,13 @@ class TopologyLease:
         for node, number, index in waiting:
             self._on_fence(node, number, index, now)
         early, self._early_grants = self._early_grants, {}
-        for node, (index, expiry) in early.items():
-            self._on_grant(node, index, expiry, now)
+        for node, (kind, index, expiry) in early.items():
+            self._on_grant(node, kind, index, expiry, now)
 
-    def peer_up(self, node: int, *, supports_leases: bool) -> None:
+    def peer_up(self, node: int, *, supports_leases: bool, supports_read_grants: bool = False) -> None:
         self._peers[node] = supports_leases
+        if supports_read_grants:
+            self._read_grant_peers.add(node)
         self.released.discard(node)
         self._renew(node, self._clock())
         if self._fence is not None:
@@ -236,6 +258,7 @@ class TopologyLease:
     def peer_down(self, node: int) -> None:
         """Forget a connection. Grants in both directions stay in force: the peer may not have noticed the loss."""
         self._peers.pop(node, None)
+        self._read_grant_peers.discard(node)
         self._peer_clocks.pop(node, None)
         self._peer_fences = [fence for fence in self._peer_fences if fence[0] != node]
 
@@ -256,8 +279,8 @@ class TopologyLease:
                 self._complete_fence(now)
         elif kind is FrameType.RENEW:
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
-        elif kind is FrameType.GRANT:
-            self._on_grant(node, index, number / _MICROSECONDS + LEASE_S, now)
+        elif kind in (FrameType.GRANT, FrameType.READ_GRANT):
+            self._on_grant(node, kind, index, number / _MICROSECONDS + LEASE_S, now)
         else:
             self._issued.pop(node, None)
             self.released.add(node)
@@ -269,19 +292,24 @@ class TopologyLease:
 
     def _on_renew(self, node: int, sent_at: int, applied: int, voters: tuple[int, ...], now: float) -> None:
         self._peer_clocks[node] = sent_at
-        if not self._is_active or voters != self.voters or now >= self._decided_at + MAX_UNDECIDED_S:
+        if not self._is_active or voters != self.voters:
+            return
+        is_decided = now < self._decided_at + MAX_UNDECIDED_S
+        if not is_decided and node not in self._read_grant_peers:
             return
         # A peer that has not applied the previous grant's index cannot use another one, which would delay fences.
         previous_index, _ = self._issued.get(node, (0, -inf))
         if applied >= previous_index:
             self._issued[node] = self._applied, now + LEASE_S * DRIFT_FACTOR
-            self._send_frame(node, FrameType.GRANT, sent_at, self._applied)
+            kind = FrameType.GRANT if is_decided else FrameType.READ_GRANT
+            self._send_frame(node, kind, sent_at, self._applied)
 
-    def _on_grant(self, node: int, index: int, expiry: float, now: float) -> None:
+    def _on_grant(self, node: int, kind: FrameType, index: int, expiry: float, now: float) -> None:
         if index > self._applied:
-            self._early_grants[node] = index, expiry
+            self._early_grants[node] = kind, index, expiry
         else:
-            self._grants[node] = max(expiry, self._grants.get(node, -inf))
+            grants = self._grants if kind is FrameType.GRANT else self._read_grants
+            grants[node] = max(expiry, grants.get(node, -inf))
             self._update_expiry(now)
 
     def _outstanding_grants(self, now: float) -> dict[int, float]:

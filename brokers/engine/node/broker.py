@@ -168,7 +168,7 @@ class NodeBroker:
             from brokers.engine.node import token_logins
 
             self.token_logins = token_logins.TokenLogins(node.oauth, self._metadata, self.slice, node.loop)
-        self._revocation = Revocation(self._metadata, self.slice, lambda c: self.connections.get(c, ""))
+        self.revocation = Revocation(self._metadata, self.slice, lambda c: self.connections.get(c, ""))
         self.elsewhere: dict[int, Mapping[str, Mapping[str, int]]] = {}
         """The client counts that other nodes last reported, see ``Statistics.clients``."""
         self._nowhere = NoTarget()
@@ -212,7 +212,7 @@ class NodeBroker:
             if error is None and not connection.is_released:
                 connection.user = user if connection.token is None else connection.token.user
                 # Checking a password takes time, and a change of the user in that time has missed this connection.
-                if self._revocation.reason_to_close(connection):
+                if self.revocation.reason_to_close(connection):
                     error = errors.login_refused(connection.mechanism)
                 else:
                     self._by_user.setdefault(connection.user, set()).add(connection)
@@ -232,7 +232,7 @@ class NodeBroker:
 
         def checked(error: AmqpError | None) -> None:
             if error is None:
-                self._revocation.review(connection)
+                self.revocation.review(connection)
             done(error)
 
         self.token_logins.update(connection, secret, checked)
@@ -367,7 +367,7 @@ class NodeBroker:
         if identity is not None:
             self.counters.left(connection)
         self._caching.discard(connection)
-        self._revocation.forget(connection)
+        self.revocation.forget(connection)
         if self.token_logins is not None:
             self.token_logins.forget(connection)
         for index, name in ((self._by_vhost, connection.vhost), (self._by_user, connection.user)):
@@ -423,7 +423,7 @@ class NodeBroker:
         elif isinstance(event, UserChanged | UserDeleted | VHostDeleted):
             index = self._by_vhost if isinstance(event, VHostDeleted) else self._by_user
             for connection in tuple(index.get(event.name, ())):
-                self._revocation.review(connection)
+                self.revocation.review(connection)
         if self._generation == self._metadata.generation:
             return
         self._generation = self._metadata.generation
@@ -572,6 +572,7 @@ class NodeBroker:
         """Call ``proceed`` when a consumer may use ``queue``.
 
         A connected node loses its lease while the metadata cannot be committed. Known queues can still be drained.
+        The permission that is checked here may then be outdated, so links hold deliveries until it is current.
         """
         if not self._lease.is_valid() and self._isolation.is_in_contact():
             vhost = self._metadata.state.vhosts.get(channel.connection.vhost)

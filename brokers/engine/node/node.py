@@ -177,7 +177,9 @@ class Node:
         self.isolation = Isolation(self)
         self.backpressure = QueueBackpressure(self)
         self.replies = Replies(
-            me.id, lambda node, parts, address: self.peers.send(node, REPLY, parts, address)
+            me.id,
+            lambda node, parts, address: self.peers.send(node, REPLY, parts, address),
+            self.lease.is_current,
         )
         self.broker = NodeBroker(self, self.console_passwords)
         self.snapshots = Snapshots(self.replication, self.queues, self.service.metadata)
@@ -324,6 +326,8 @@ class Node:
             self.queues.wait_for_the_living()
             self._close_crashed()
             self.queues.ring()
+            self.queues.resume_deliveries()
+            self.replies.resume_deliveries()
             self.delays.tick()
             self.service.tick(now)
             self.broker.requests.tick()
@@ -629,7 +633,11 @@ class Node:
         return self._last_heard.get(node, self.started)
 
     def _on_peer_up(self, node: int, boot: int) -> None:
-        self.lease.peer_up(node, supports_leases=self.peers.supports_leases(node))
+        self.lease.peer_up(
+            node,
+            supports_leases=self.peers.supports_leases(node),
+            supports_read_grants=self.peers.supports_read_grants(node),
+        )
         self.replication.multi.link_up(node, boot, self.now())
         self.queues.peer_up(node)
         self.machines.tell(node)

@@ -45,6 +45,8 @@ before."""
 LEASE_FORMAT: Final = 7
 """The first format with topology leases, relays and prepared requests. None of these is stored, so they are used on
 every link whose two ends know them, without waiting for the cluster's format."""
+READ_GRANT_FORMAT: Final = 8
+"""The first format with read grants (``core.lease``). Like leases, they depend only on the two ends of a link."""
 LEFT_BEHIND: Final = "it runs an older version, which the cluster has left behind: upgrade it"
 ROOM: Final = 8 << 20
 """Bytes of a channel that may wait for a peer; see ``Peers.full``."""
@@ -301,6 +303,10 @@ class Peers:
         """Return whether ``node`` is connected and knows ``LEASE_FORMAT``."""
         link = self.links.get(node)
         return link is not None and link.newest >= LEASE_FORMAT
+
+    def supports_read_grants(self, node: int) -> bool:
+        link = self.links.get(node)
+        return link is not None and link.newest >= READ_GRANT_FORMAT
 
     def silence(self, node: int) -> float:
         """Return the seconds since data arrived from ``node``, or infinity without a link."""

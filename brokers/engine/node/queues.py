@@ -92,6 +92,7 @@ class Queues:
         self._loopback = Loopback()
         """Long batches for leaders on this node, and what follows them."""
         self._dirty_links: deque[QueueLink] = deque()
+        self._holding_links: deque[QueueLink] = deque()
         self._dirty_replicas: deque[QueueReplica] = deque()
         self._heard: dict[int, tuple[int, float]] = {}
         """When a group's leader was last known to serve, for measuring fail-overs: (node, loop time)."""
@@ -121,6 +122,7 @@ class Queues:
                 congested=self._node.congested,
                 identify=taker_of,
                 supports_prepare=lambda node: node == self._me or self._peers.supports_leases(node),
+                admit=self._admit_delivery,
             )
             self.links[info.group] = link
             settings = self._settings.get(info.group)
@@ -147,6 +149,18 @@ class Queues:
             link = self.link(queue)
             link.moving |= moving
             link.add(gather, tag, route, header, body)
+
+    def _admit_delivery(self, consumer: Consumer) -> bool:
+        # Without a lease, this node may have missed a revocation that was reported as done.
+        return self._node.lease.is_current() and self._node.broker.revocation.admit_delivery(consumer)
+
+    def resume_deliveries(self) -> None:
+        """Retry the deliveries that links hold, as far as there is time. Called every tick."""
+        for link in _some(self._holding_links):
+            with Guard(link.group, self._on_link_fault):
+                link.resume_deliveries()
+            if link.holds_deliveries:
+                self._holding_links.append(link)
 
     def _mark_link(self, link: QueueLink) -> None:
         self._dirty_links.append(link)
@@ -200,8 +214,11 @@ class Queues:
             return
         link = self.links.get(group)
         if link is not None:
+            was_holding = link.holds_deliveries
             with Guard(group, self._on_link_fault):
                 link.receive(node, message)
+            if link.holds_deliveries and not was_holding:
+                self._holding_links.append(link)
         elif isinstance(message, m.Hello):
             self.send(node, m.Resuming(group, message.number))
             self.send(node, m.Resumed(group, message.term))

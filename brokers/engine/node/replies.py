@@ -9,6 +9,7 @@ RabbitMQ (https://www.rabbitmq.com/docs/direct-reply-to).
 from __future__ import annotations
 
 import secrets
+from collections import deque
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from struct import Struct
@@ -17,6 +18,7 @@ from weakref import WeakKeyDictionary
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.amqp.limits import ITEM
 from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, Outcome
 
 ADDRESS_PREFIX = DIRECT_REPLY_TO + "."
@@ -26,6 +28,8 @@ REPLY, ASK, ANSWER = 0, 1, 2
 
 MAX_ASKED = 1024
 """Questions that are remembered while their answers are on the way."""
+MAX_HELD_BYTES = 16 << 20
+"""Replies are dropped while this much waits for the node's permissions to be current."""
 
 _reply = Struct(">BHHI")
 _ask = Struct(">BQH")
@@ -49,10 +53,19 @@ class Replies:
     """The reply addresses of this node's channels, and the way to those of others.
 
     ``send(node, parts, address)`` hands a frame to another node, in order with others that go to the address or ask
-    for it; False when that is out of reach.
+    for it; False when that is out of reach. Replies wait while ``is_current()`` is false, because the node may have
+    missed a revocation.
     """
 
-    def __init__(self, me: int, send: Callable[[int, Sequence[bytes], str], bool]) -> None:
+    def __init__(
+        self,
+        me: int,
+        send: Callable[[int, Sequence[bytes], str], bool],
+        is_current: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._is_current = is_current
+        self._held: deque[tuple[str, bytes, bytes, bytes]] = deque()
+        self._held_bytes = 0
         self._me = me
         self._send = send
         self._queue = ReplyQueue()
@@ -116,13 +129,31 @@ class Replies:
         """Hand a reply to the channel that waits for it, if there is one."""
         node = _node_of(address)
         if node == self._me:
-            consumer = self._consumers.get(address)
-            if consumer is not None:
-                consumer.send([(0, False, route, header, body)])  # no prefetch limit holds replies back
+            if self._is_current():
+                self._send_held()
+                self._send_to_consumer(address, route, header, body)
+            elif self._held_bytes < MAX_HELD_BYTES:
+                self._held.append((address, route, header, body))
+                self._held_bytes += ITEM + len(route) + len(header) + len(body)
         elif node is not None:
             raw = address.encode()
             head = _reply.pack(REPLY, len(raw), len(route), len(header))
             self._send(node, [head + raw + route + header, body], address)
+
+    def resume_deliveries(self) -> None:
+        """Deliver the replies that have waited, if the node is current again. Called every tick."""
+        if self._held and self._is_current():
+            self._send_held()
+
+    def _send_held(self) -> None:
+        self._held_bytes = 0
+        while self._held:
+            self._send_to_consumer(*self._held.popleft())
+
+    def _send_to_consumer(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
+        consumer = self._consumers.get(address)
+        if consumer is not None and not consumer.channel.connection.is_close_pending:
+            consumer.send([(0, False, route, header, body)])  # no prefetch limit holds replies back
 
     # -- other nodes ----------------------------------------------------------------------------------
 

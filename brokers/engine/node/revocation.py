@@ -1,7 +1,8 @@
 """Ends what connected clients may no longer have after a user, permission, virtual host or token has changed.
 
 Permissions are checked when a client acquires something, and not for each message. So every change is followed by
-a review that repeats those checks for everything that the affected connections still hold.
+a review that repeats those checks for everything that the affected connections still hold. A review can take
+several turns, during which ``admit_delivery`` checks each batch of deliveries.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from brokers.engine.core.amqp.assembly import accept_header
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.constants import Reply
+from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.limits import TimeSlice
 from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
@@ -54,6 +56,24 @@ class Revocation:
         elif connection.state is ConnectionState.RUNNING:
             self._reviews[connection] = False
             self._slice.run(partial(connection.answer, self._advance, connection, self._steps(connection)))
+
+    def admit_delivery(self, consumer: Consumer) -> bool:
+        """Close a revoked consumer's channel ahead of its review. Return False if the delivery has to wait."""
+        connection = consumer.channel.connection
+        if consumer.holder:
+            connection.close_if_pending()  # ``close_soon`` suspends consumers, but not the answer to a get.
+        if connection not in self._reviews:
+            return True
+        name = consumer.queue.name
+        vhost = self._metadata.state.vhosts.get(connection.vhost)
+        queue = None if vhost is None else vhost.queues.get(name)
+        if queue is not None and queue.exclusive is not None:
+            return False  # It can have too many bindings to check here, and only its owner waits.
+        try:
+            self._metadata.authorizer(connection.principal, connection.vhost).read(ResourceKind.QUEUE, name)
+        except AmqpError as error:
+            consumer.channel.fail(error)
+        return True
 
     def forget(self, connection: Connection) -> None:
         self._reviews.pop(connection, None)

@@ -27,7 +27,7 @@ class Network:
         self.undecided = 0
         self.leases = {node: self._create(node) for node in self.ids}
         for node, peer in permutations(self.ids, 2):
-            self.leases[node].peer_up(peer, supports_leases=True)
+            self.leases[node].peer_up(peer, supports_leases=True, supports_read_grants=True)
         for lease in self.leases.values():
             lease.activate()
         self.run(2 * LEASE_S)
@@ -48,8 +48,8 @@ class Network:
             self.frames[node, peer].clear()
             self.frames[peer, node].clear()
             self.leases[peer].peer_down(node)
-            self.leases[peer].peer_up(node, supports_leases=True)
-            self.leases[node].peer_up(peer, supports_leases=True)
+            self.leases[peer].peer_up(node, supports_leases=True, supports_read_grants=True)
+            self.leases[node].peer_up(peer, supports_leases=True, supports_read_grants=True)
         self.apply(index, node)
         self.leases[node].activate()
 
@@ -189,3 +189,28 @@ def test_a_lease_holder_has_applied_every_acknowledged_change(seed: int) -> None
         network.run(TICK_S)
         assert all(network.applied[holder] >= max(acknowledged) for holder in network.holders)
     assert len(acknowledged) > 10
+
+
+def test_read_grants_outlast_an_undecided_command_and_delay_fences() -> None:
+    network = Network()
+    network.undecided = 1
+    network.run(MAX_UNDECIDED_S + 2 * LEASE_S)
+    assert not network.holders
+    assert all(lease.is_current() for lease in network.leases.values())
+    network.isolate(3)
+    network.apply(1, 1, 2)
+    completed = network.fence(1)
+    assert not completed
+    while not completed:
+        network.run(TICK_S)
+    assert [node for node, lease in network.leases.items() if lease.is_current()] == [1, 2]
+
+
+def test_an_older_peer_receives_no_read_grants() -> None:
+    network = Network()
+    for node in (1, 2):
+        network.leases[node].peer_down(3)
+        network.leases[node].peer_up(3, supports_leases=True, supports_read_grants=False)
+    network.undecided = 1
+    network.run(MAX_UNDECIDED_S + 2 * LEASE_S)
+    assert not network.leases[3].is_current()

@@ -13,6 +13,7 @@ from brokers.engine.core.amqp.frames import method_frame
 from brokers.engine.core.amqp.limits import TimeSlice
 from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import BasicProperties
+from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.model import commands
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.state import USER_LIMITS_FORMAT
@@ -271,5 +272,67 @@ def test_user_limits_are_validated_and_wait_for_the_cluster_format(
         for method in ("set_user_limits", "set_user"):
             with pytest.raises(ControlError, match="upgrade"):
                 await broker.call(method, user="guest", name="guest", limits={"max-channels": 1})
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+@pytest.mark.parametrize("receiver", ["consumer", "get", "reply"])
+def test_an_outdated_node_holds_deliveries(
+    run: Run, monkeypatch: pytest.MonkeyPatch, receiver: str, is_revoked: bool
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, publisher = await broker.connect(), await broker.connect()
+        connection, key = client.socket.connection, "q"
+        await client.call(m.QueueDeclare("q", durable=True))
+        if receiver != "get":
+            await client.call(m.BasicConsume("q" if receiver == "consumer" else DIRECT_REPLY_TO, no_ack=True))
+        if receiver == "reply":
+            key = broker.node.replies.address(connection.channels[1])
+        with monkeypatch.context() as patch:
+            patch.setattr(TopologyLease, "is_current", lambda self: False)
+            patch.setattr(broker.node.replies, "_is_current", lambda: False)
+            await publisher.call(m.ConfirmSelect())
+            publisher.send(publish(1, routing_key=key))
+            await publisher.expect(m.BasicAck)
+            if receiver == "get":
+                client.send(m.BasicGet("q", no_ack=True))
+            await publisher.call(m.QueueDeclare("q", passive=True))
+            if is_revoked:
+                await broker.call("delete_permissions", user="guest")
+            assert connection.counts.deliver == 0
+        if not is_revoked:
+            await client.expect(m.BasicGetOk if receiver == "get" else m.BasicDeliver)
+        elif receiver != "reply":
+            await permit(broker)
+            other = await broker.connect()
+            await other.call(m.BasicConsume("q"))
+            await other.expect(m.BasicDeliver)
+        assert connection.counts.deliver == (not is_revoked)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("revoked", ["queue", "binding", "nothing"])
+def test_an_unfinished_review_lets_no_revoked_delivery_pass(
+    run: Run, monkeypatch: pytest.MonkeyPatch, revoked: str
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, publisher = await broker.connect(), await broker.connect()
+        await client.call(
+            m.QueueDeclare("q", exclusive=revoked == "binding"),
+            m.QueueBind("q", "amq.fanout"),
+            m.BasicConsume("q", no_ack=True),
+        )
+        await publisher.call(m.ConfirmSelect())
+        monkeypatch.setattr(Revocation, "_advance", lambda *args: None)
+        await permit(broker, read="^amq" if revoked == "queue" else "^q$")
+        publisher.send(publish(1, exchange="amq.fanout"))
+        await publisher.expect(m.BasicAck)
+        await publisher.call(m.QueueDeclare("barrier"))
+        if revoked == "nothing":
+            await client.expect(m.BasicDeliver)
+        else:
+            assert (client.socket.connection.counts.deliver, broker.messages("q")) == (0, 1)
 
     run(scenario)

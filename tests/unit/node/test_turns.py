@@ -41,6 +41,7 @@ def test_a_client_has_its_message_before_its_settlement_is_work(
         [info] = node.service.metadata.state.queues()
         link = node.queues.link(info)
         monkeypatch.setattr(link, "_identify", lambda consumer: b"")
+        monkeypatch.setattr(link, "_admit", lambda consumer: True)
         monkeypatch.setattr(node.replication, "propose", proposed)
         monkeypatch.setattr(node.peers, "flush", flushed)
         holder = cast(Consumer, FakeConsumer(no_ack=True, handle=1))

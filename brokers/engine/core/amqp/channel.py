@@ -409,7 +409,7 @@ class Channel:
 
     def start_consumer(self, consumer: Consumer) -> None:
         """The client knows of the consumer now: deliveries may go out."""
-        consumer.live = True
+        consumer.live = not self.connection.is_close_pending
         consumer.gated = self.shared.gates(consumer)
         if consumer.early:
             early, consumer.early = consumer.early, []

@@ -278,6 +278,15 @@ class Connection:
         self.suspend_deliveries()
         self.broker.slice.run(partial(self.answer, self.close, why))
 
+    @property
+    def is_close_pending(self) -> bool:
+        return self._pending_close is not None
+
+    def close_if_pending(self) -> None:
+        """Complete ``close_soon`` now."""
+        if self._pending_close is not None:
+            self.close(self._pending_close)
+
     def suspend_deliveries(self) -> None:
         """Hold back deliveries until the connection is released, which returns them to their queues as unsent."""
         for channel in self.channels.values():
@@ -367,8 +376,7 @@ class Connection:
             # A single frame can be expensive, and any number of sockets can be readable in one turn.
             self._wait_for_slice()
             return
-        if self._pending_close is not None:
-            self.close(self._pending_close)
+        self.close_if_pending()
         self._input_began = self.broker.slice.clock()
         buf = self._inbox.take()
         if self.state is ConnectionState.HEADER:

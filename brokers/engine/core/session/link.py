@@ -129,7 +129,8 @@ class QueueLink:
     ``send(node, message)`` delivers in order; ``mark`` asks for a ``flush`` at the end of this turn;
     ``congested(consumer)`` tells whether the consumer's socket is full; ``identify(consumer)`` says who it is (see
     ``recipient``); ``origin`` is the node's boot; ``supports_prepare(node)`` is false for a node of an older
-    version.
+    version. ``admit(consumer)`` is called before each delivery. It may close the consumer's channel, or return
+    False to make the link hold its deliveries until ``resume_deliveries``.
     """
 
     def __init__(
@@ -144,6 +145,7 @@ class QueueLink:
         congested: Callable[[Consumer], bool],
         identify: Callable[[Consumer], bytes] = lambda consumer: b"",
         supports_prepare: Callable[[int], bool] = lambda node: True,
+        admit: Callable[[Consumer], bool] = lambda consumer: True,
     ) -> None:
         self.group = group
         self.name = name
@@ -168,6 +170,10 @@ class QueueLink:
         self._congested = congested
         self._identify = identify
         self._supports_prepare = supports_prepare
+        self._admit = admit
+        self._held: deque[tuple[int, m.Message]] = deque()
+        """Deliveries that were not admitted yet, and messages that must not overtake them. To the leader they are
+        still in transit, so its credit bounds them and none of them is settled."""
         self._dirty = False
         self._ends: list[int] = []
         self._parts: list[bytes] = []
@@ -189,7 +195,7 @@ class QueueLink:
         """Who has what a channel got by basic.get: one for all of it, as it may be very much."""
         self._drained: dict[int, LinkedConsumer] = {}
         """Those that may be sent more, once their sockets have room."""
-        self._gets: dict[int, tuple[m.Get, Callable[[Delivery | None, int], None]]] = {}
+        self._gets: dict[int, tuple[m.Get, Consumer, Callable[[Delivery | None, int], None]]] = {}
         self._asks: dict[int, _PendingRequest] = {}
         self._next_request = 0
         self._limits: dict[int, Callable[[], None]] = {}
@@ -383,7 +389,7 @@ class QueueLink:
         """One message for ``holder``, which waits for no other; ``done(delivery or None, messages left)``."""
         number = _number(holder)
         request = m.Get(self.group, number, no_ack, self._identify(holder))
-        self._gets[number] = (request, done)
+        self._gets[number] = (request, holder, done)
         if self._dirty:
             self._send_gathered()  # what was published before it may be what it gets
         self._tell(request)
@@ -503,11 +509,38 @@ class QueueLink:
 
     def receive(self, node: int, message: m.Message) -> None:
         """A message of a leader (perhaps a former one) on ``node``."""
-        self._handlers[type(message)](self, node, message)
+        if self._follows_deliveries(message) if self._held else not self._is_admitted(message):
+            self._held.append((node, message))
+        else:
+            self._handlers[type(message)](self, node, message)
+
+    @property
+    def holds_deliveries(self) -> bool:
+        return bool(self._held)
+
+    def resume_deliveries(self) -> None:
+        """Pass on held deliveries, in order, as far as they are admitted now."""
+        while self._held and self._is_admitted(self._held[0][1]):
+            node, message = self._held.popleft()
+            self._handlers[type(message)](self, node, message)
+
+    def _is_admitted(self, message: m.Message) -> bool:
+        if isinstance(message, m.Deliver):
+            member = self._members.get(message.consumer)
+            return member is None or member.holder or self._admit(member.consumer)
+        if isinstance(message, m.Got) and message.consumer in self._gets:
+            return self._admit(self._gets[message.consumer][1])
+        return True
+
+    def _follows_deliveries(self, message: m.Message) -> bool:
+        if isinstance(message, m.Answer):
+            return message.request in self._limits
+        return isinstance(message, m.Deliver | m.Got | m.Following)
 
     def _hello(self, node: int, message: m.Hello) -> None:
         if message.term < self.term:
             return
+        self._held.clear()  # Like deliveries lost in transit, they are not reported as held and come again.
         self._send_gathered()
         self.leader = node
         self.crashed = False
@@ -522,7 +555,7 @@ class QueueLink:
             self._introduce(node, number, member, held.get(member.consumer, ()))
         self._sent = self._serial - len(self._unpublished)
         self._catch_up()
-        for get, _ in self._gets.values():
+        for get, _, _ in self._gets.values():
             self._send(node, get)
         for request in self._asks.values():
             self._send_request(request)
@@ -643,7 +676,7 @@ class QueueLink:
             if message.pieces:
                 self._return_unwanted(message)
             return
-        _, done = self._gets.pop(message.consumer)
+        _, _, done = self._gets.pop(message.consumer)
         found = _deliveries(message.pieces)
         done(found[0] if found else None, message.ready)
 
@@ -688,13 +721,14 @@ class QueueLink:
         self._published(0, m.Published(self.group, self._serial))
         members = [member for member in self._members.values() if not member.holder]
         self._members.clear()
+        self._held.clear()
         self.holders.clear()
         for member in members:
             if member.joined is not None:
                 member.joined(None)
         gone = [member.consumer for member in members if member.joined is None]
         gets, self._gets = self._gets, {}
-        for _, done in gets.values():
+        for _, _, done in gets.values():
             done(None, 0)
         asks, self._asks = self._asks, {}
         for request in asks.values():
