@@ -25,7 +25,7 @@ from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.handlers.names import check_binding_source, clean, publishable
 from brokers.engine.core.model.metadata import Metadata
 from brokers.engine.core.model.routing import sender_routes
-from brokers.engine.core.model.topology import ResourceKind
+from brokers.engine.core.model.topology import Binding, ResourceKind
 
 Steps = Iterator[None]
 """A review in progress. It yields after each check, where it can be interrupted."""
@@ -135,7 +135,17 @@ class Revocation:
         vhost = state.vhosts.get(connection.vhost)
         if vhost is None:
             return
-        for queue in state.queues_of_connection(self._id_of(connection)):
+        owner = self._id_of(connection)
+        # A bind that was authorized before the change can commit after this review. These are listed first, so
+        # that one that commits during the review is not missed either.
+        for bind in [c.pending_bind for c in connection.channels.values() if c.pending_bind is not None]:
+            target = vhost.queues.get(clean(bind.queue))
+            if target is not None and target.exclusive == owner:
+                source = clean(bind.exchange)
+                pending = Binding(vhost.name, source, ResourceKind.QUEUE, target.name, bind.routing_key)
+                check_binding_source(allowed, vhost, pending)
+            yield
+        for queue in state.queues_of_connection(owner):
             for binding in tuple(vhost.bindings_to((ResourceKind.QUEUE, queue.name))):
                 check_binding_source(allowed, vhost, binding)
                 yield

@@ -336,3 +336,18 @@ def test_an_unfinished_review_lets_no_revoked_delivery_pass(
             assert (client.socket.connection.counts.deliver, broker.messages("q")) == (0, 1)
 
     run(scenario)
+
+
+def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("tap", exclusive=True))
+        with monkeypatch.context() as patch:
+            patch.setattr(QueueLink, "ask", lambda *args: 0)
+            client.send(m.QueueBind("tap", "amq.fanout"))
+        await permit(broker, read="^tap$")
+        assert "amq.fanout" in (await client.expect(m.ConnectionClose)).reply_text
+
+    run(scenario)

@@ -86,6 +86,8 @@ class Channel:
         """The queue declared last: what an empty queue name means."""
         self.fetching_from: str | None = None
         """The queue of a ``basic.get`` that has not been answered yet."""
+        self.pending_bind: m.QueueBind | None = None
+        """A ``queue.bind`` that has not been answered yet."""
         self._assembly: Assembly | None = None
         self._busy: object | None = None
         self._notices: list[m.BasicCancel] = []

@@ -142,8 +142,10 @@ def _queue_bound(channel: Channel, method: Any) -> None:
 def _ask(channel: Channel, method: m.Method, nowait: bool) -> None:
     """Have the broker do it; busy until then."""
     finish = channel.wait()
+    channel.pending_bind = method if isinstance(method, m.QueueBind) else None
 
     def done(reply: m.Method | AmqpError | None) -> None:
+        channel.pending_bind = None
         if not finish():
             return
         if isinstance(reply, AmqpError):
