@@ -38,6 +38,12 @@ class Admission:
             self.is_pending = False
             self._gate.remove_pending(self)
 
+    def closing(self) -> None:
+        """Count the connection as pending again, so that a client cannot keep its place by delaying the close."""
+        if self._is_open and not self.is_pending:
+            self.is_pending = True
+            self._gate.add_pending(self)
+
     def release(self) -> None:
         if self._is_open:
             self._is_open = False
@@ -90,16 +96,19 @@ class Gate:
             )
             return None
         admission = Admission(self, source_of(host), abort)
-        from_source = self._pending.setdefault(admission.source, OrderedDict())
-        from_source[admission] = None
-        self._reindex(admission.source, len(from_source) - 1, len(from_source))
+        self.add_pending(admission)
         self.open_count += 1
-        self.pending_count += 1
-        if len(from_source) > self._max_per_source:
+        if len(self._pending[admission.source]) > self._max_per_source:
             self._displace(admission.source)
         elif self.pending_count > self._max_pending or self.open_count > self._max_open:
             self._displace(next(iter(self._sources_by_count[max(self._sources_by_count)])))
         return admission
+
+    def add_pending(self, admission: Admission) -> None:
+        from_source = self._pending.setdefault(admission.source, OrderedDict())
+        from_source[admission] = None
+        self.pending_count += 1
+        self._reindex(admission.source, len(from_source) - 1, len(from_source))
 
     def remove_pending(self, admission: Admission) -> None:
         from_source = self._pending[admission.source]

@@ -149,7 +149,11 @@ class AmqpSocket(asyncio.Protocol):
         connection, transport = self.connection, self._transport
         if transport is None:
             return
-        if connection.user:
+        # The limits of users and virtual hosts count a connection only from open-ok until it begins to close.
+        # The gate counts it for the rest of its life.
+        if connection.is_released:
+            self._admission.closing()
+        elif connection.vhost:
             self._admission.authenticated()
         output = connection.take_output()
         if output:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -349,5 +350,29 @@ def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
             client.send(m.QueueBind("tap", "amq.fanout"))
         await permit(broker, read="^tap$")
         assert "amq.fanout" in (await client.expect(m.ConnectionClose)).reply_text
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("state", ["never opens", "refused", "closed by the server"])
+def test_connections_outside_the_user_limit_do_not_keep_others_out(run: Run, state: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        gate, displaced = broker.node._gate, list[Client]()
+        gate._max_open = 3
+        for _ in range(3):
+            client = Client(broker.node)
+            client.socket._admission.abort = partial(displaced.append, client)
+            if state == "never opens":
+                client.send(handshake().removesuffix(method_frame(0, m.ConnectionOpen("/"))))
+                await client.expect(m.ConnectionTune)
+                assert not client.socket.connection.vhost
+                continue
+            client.send(handshake(vhost=m.ConnectionOpen("missing" if state == "refused" else "/")))
+            if state != "refused":
+                await client.expect(m.ConnectionOpenOk)
+                client.send(m.BasicQos())  # The channel is not open.
+            await client.expect(m.ConnectionClose)
+        await broker.connect()
+        assert (len(displaced), gate.open_count, gate.pending_count) == (1, 3, 2)
 
     run(scenario)
