@@ -79,6 +79,7 @@ class AmqpSocket(asyncio.Protocol):
         )
         if connection.tls and self._node.tls is not None:
             connection.certified = self._node.tls.settings.user_of(transport.get_extra_info("peercert"))
+        connection.source = self._admission.source
         connection.wake = self._wake
         connection.report = self._report
         self.id = self._node.socket_opened(self)

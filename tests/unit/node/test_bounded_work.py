@@ -41,10 +41,10 @@ async def until(condition: Callable[[], object]) -> None:
 class Client(asyncio.Transport):
     """An AMQP client with channel 1 open, attached to a node without a socket."""
 
-    def __init__(self, node: Node) -> None:
-        super().__init__({"peername": ("127.0.0.1", 5)})
+    def __init__(self, node: Node, host: str = "127.0.0.1") -> None:
+        super().__init__({"peername": (host, 5)})
         self.received: list[m.Method] = []
-        admission = node._gate.admit("127.0.0.1", self.abort)
+        admission = node._gate.admit(host, self.abort)
         assert admission is not None
         self.socket = AmqpSocket(node, admission)
         self.socket.connection_made(self)
@@ -382,3 +382,21 @@ def test_a_firehose_copy_over_the_budget_does_not_fail_the_publisher(
 
     run(scenario)
     assert sum("work limit" in message for message in caplog.messages) == 1
+
+
+def test_handshakes_from_one_address_do_not_delay_another_address(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        clients = [*(Client(broker.node, "10.0.0.1") for _ in range(10)), Client(broker.node, "10.0.0.2")]
+        with monkeypatch.context() as patch:
+            overrun(patch)
+            for client in clients:
+                client.send(handshake()[:8])
+        with monkeypatch.context() as patch:
+            patch.setattr(TimeSlice, "over", True)
+            for _ in range(2):
+                broker.node.broker.slice.renew()
+        assert [index for index, client in enumerate(clients) if client.socket.connection.out] == [0, 10]
+
+    run(scenario)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from brokers.engine.core.amqp import constants as c
 from brokers.engine.core.amqp import errors
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
 _MAX_PIECES = 64
 """Joined before there are more: small pieces cost more than what is in them."""
+MAX_LOGIN_LANES = 32
+"""Source addresses share this many lanes before login, so that many addresses cannot crowd out the users' lanes."""
 
 
 class ReadBuffer:
@@ -120,6 +123,8 @@ class Connection:
         self.broker = broker
         self.settings = settings
         self.peer = peer
+        self.source = ""
+        """The client's address, or its /64 for IPv6; set by the driver."""
         self.loopback = loopback
         self.tls = tls
         self.wake: Callable[[], None] = _nobody
@@ -485,7 +490,8 @@ class Connection:
     def _wait_for_slice(self) -> None:
         self.stalled = True
         # Expensive publishers must not delay other users, nor the same user's connections that do little.
-        lane = (self.user, self.vhost, self._is_expensive, PUBLISH in self._inbox)
+        owner = self.user or crc32(self.source.encode()) % MAX_LOGIN_LANES
+        lane = (owner, self.vhost, self._is_expensive, PUBLISH in self._inbox)
         self.broker.slice.later(self._rested, lane)
 
     def _rested(self) -> None:
