@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.patterns import matches
-from brokers.engine.core.model.scopes import Access, Token
+from brokers.engine.core.model.scopes import Access, Token, has_topic_wildcard
 from brokers.engine.core.model.topology import (
     CONSOLE_VHOST,
     DEFAULT_EXCHANGE,
@@ -110,6 +110,8 @@ class UserAuthorizer(Authorizer):
         if key is None:
             return pattern in _MATCH_ALL
         for name, value in (("{username}", self._user), ("{vhost}", self._vhost)):
+            if access == "read" and name in pattern and has_topic_wildcard(value):
+                return False
             pattern = pattern.replace(name, re.escape(value))
         return matches(pattern, key, budget)
 

@@ -51,6 +51,11 @@ class Wildcard(NamedTuple):
         return True
 
 
+def has_topic_wildcard(value: str) -> bool:
+    """Return whether ``value`` would match other routing keys than itself as part of a binding key."""
+    return not {"*", "#"}.isdisjoint(value.split("."))
+
+
 def _literal(part: str, variables: Mapping[str, str]) -> str:
     # Values are inserted after decoding, so a claim that contains "*" or "/" cannot widen a scope.
     pieces = _VARIABLE.split(part)
@@ -139,4 +144,8 @@ def _parse_grant(scope: str, vhost: str, variables: Mapping[str, str]) -> Grant 
         vhosts, name, *key = (Wildcard.parse(pattern, variables) for pattern in patterns)
     except ValueError:
         return None  # As in RabbitMQ, a malformed scope grants nothing, and the others still apply.
+    if access == "read" and key:
+        used = (variable for part in patterns[2].split("*") for variable in _VARIABLE.findall(part))
+        if any(has_topic_wildcard(variables[variable]) for variable in used):
+            key = []
     return Grant(access, name, key[0] if key else None) if vhosts.matches(vhost) else None

@@ -120,3 +120,17 @@ def test_topic_permissions_cannot_be_bypassed(
     assert not isinstance(decide(cluster.metadata, admin.context, method), AmqpError)
     with pytest.raises(AmqpError, match="access to topic"):
         publishable(cluster.metadata, "/", user, "events", ("bob.x",))
+
+
+@pytest.mark.parametrize(("name", "is_allowed"), [("#", False), ("*", False), ("a.#", False), ("a#1", True)])
+def test_a_substituted_value_is_not_a_topic_wildcard(name: str, is_allowed: bool) -> None:
+    cluster = Cluster()
+    admin = cluster.client()
+    admin.ok(m.QueueDeclare("q", durable=True))
+    cluster.commit(commands.set_user(name, HASH))
+    cluster.commit(commands.set_permissions(name, "/", ".*", ".*", ".*"))
+    cluster.commit(commands.set_topic_permissions(name, "/", "amq.topic", "", r"^user\.{username}\."))
+    bind = m.QueueBind("q", "amq.topic", f"user.{name}.x")
+    for user in (name, token("write:*/q", "read:*/amq.topic/user.{name}.*", name=name)):
+        decision = decide(cluster.metadata, replace(admin.context, user=user), bind)
+        assert (isinstance(decision, AmqpError) and decision.code) == (False if is_allowed else 403)
