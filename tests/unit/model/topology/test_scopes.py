@@ -134,3 +134,21 @@ def test_a_substituted_value_is_not_a_topic_wildcard(name: str, is_allowed: bool
     for user in (name, token("write:*/q", "read:*/amq.topic/user.{name}.*", name=name)):
         decision = decide(cluster.metadata, replace(admin.context, user=user), bind)
         assert (isinstance(decision, AmqpError) and decision.code) == (False if is_allowed else 403)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        m.ExchangeDeclare("new", arguments={"alternate-exchange": "events"}),
+        m.QueueDeclare("new", arguments={**DEAD_LETTERS}),
+    ],
+)
+def test_a_topic_permission_applies_to_an_exchange_that_does_not_exist_yet(method: m.Method) -> None:
+    cluster = Cluster()
+    cluster.commit(commands.set_user("ann", HASH))
+    cluster.commit(commands.set_permissions("ann", "/", ".*", ".*", ".*"))
+    ann = cluster.client("connection-2", "ann")
+    for user in ("ann", token("configure:*/*", "read:*/*", "write:*/*")):
+        assert not isinstance(decide(cluster.metadata, replace(ann.context, user=user), method), AmqpError)
+    cluster.commit(commands.set_topic_permissions("ann", "/", "events", r"^ann\.", ""))
+    assert "access to all topics" in ann.refused(method)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.errors import resource
 from brokers.engine.core.amqp.properties import BasicProperties, parse_expiration
-from brokers.engine.core.model.authorize import Authorizer, Principal
+from brokers.engine.core.model.authorize import Authorizer, Principal, UserAuthorizer
 from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.delayed import DELAYED_MESSAGE, DELAYED_TYPE
 from brokers.engine.core.model.equivalence import check_access
@@ -107,7 +107,10 @@ def check_forwarding(allowed: Authorizer, vhost: VHost, exchange: str, key: str 
     so without this a dead-letter exchange, alternate exchange or exchange binding would bypass topic permissions.
     """
     allowed.write(ResourceKind.EXCHANGE, exchange)
-    if routes_by_topic(vhost.exchanges.get(exchange)):
+    target = vhost.exchanges.get(exchange)
+    # A missing exchange may be declared as a topic exchange later. A stored topic permission shows that intent. A
+    # token's scopes do not: without a routing key pattern, they could never name a missing exchange of any type.
+    if routes_by_topic(target) or (target is None and isinstance(allowed, UserAuthorizer)):
         allowed.topic("write", exchange, key)
 
 
