@@ -290,7 +290,7 @@ class NodeBroker:
 
     def _check_connections(self, connection: Connection, vhost: str) -> None:
         """Raises ``AmqpError`` 530 when the vhost has as many connections as it may. What other nodes have is
-        known with the delay of their reports: together they may let in a few more."""
+        known with the delay of their reports: in the worst case, each node admits up to the limit."""
         limit = self._metadata.state.vhosts[vhost].limits.get(MAX_CONNECTIONS, -1)
         if limit < 0:
             return
