@@ -555,6 +555,8 @@ class NodeBroker:
 
         if method.queue == DIRECT_REPLY_TO:
             found(True)
+        elif not is_reachable_from(method.queue, channel.connection.vhost):
+            found(False)
         else:
             self._replies.exists(method.queue, found)
 

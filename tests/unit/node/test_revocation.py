@@ -106,6 +106,9 @@ def test_a_reply_address_is_unreachable_from_another_virtual_host(run: Run) -> N
         )
         await outsider.call(m.BasicQos())
         assert client.socket.connection.counts.deliver == 0
+        outsider.send(m.QueueDeclare(address, passive=True))
+        assert (await outsider.expect(m.ChannelClose)).reply_code == 404
+        await client.call(m.QueueDeclare(address, passive=True))
         client.send(publish(1, routing_key=address))
         await client.expect(m.BasicDeliver)
 
