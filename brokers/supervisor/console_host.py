@@ -59,14 +59,17 @@ def claim(home: Path, tasks_queue: str) -> None:
     """
     config = ClusterConfig.load(home)
     control = ControlClient.from_config(config)
-    host = _recorded_host(config, control)
+    record = _call_here(config, control, "console_host", {})
+    host = str(record["host"])
     is_alone = len(config.here) == len(config.nodes)
     if host != config.host and not is_alone:
         if host and not (home / _TAKEOVER_FILE).exists():
             raise ConsoleElsewhere(host)
         deadline = time.monotonic() + WORKER_GONE_TIMEOUT_S
-        # The worker of an earlier release consumes in the default virtual host.
-        while any(_has_consumers(control, vhost, tasks_queue) for vhost in (CONSOLE_VHOST, "/")):
+        # The worker of an earlier release consumes in the default virtual host. Once a console of this release has
+        # claimed the cluster, a consumer there is an application, which must not be able to block a takeover.
+        vhosts = (CONSOLE_VHOST,) if record["is_claimed"] else (CONSOLE_VHOST, "/")
+        while any(_has_consumers(control, vhost, tasks_queue) for vhost in vhosts):
             if time.monotonic() > deadline:
                 raise ConsoleElsewhere(host)
             time.sleep(_POLL_INTERVAL_S)
@@ -76,13 +79,9 @@ def claim(home: Path, tasks_queue: str) -> None:
 def check(home: Path) -> None:
     """Raise ``ConsoleElsewhere`` if another machine has taken over, and ControlError without a majority."""
     config = ClusterConfig.load(home)
-    host = _recorded_host(config, ControlClient.from_config(config))
+    host = str(_call_here(config, ControlClient.from_config(config), "console_host", {})["host"])
     if host not in ("", config.host):
         raise ConsoleElsewhere(host)
-
-
-def _recorded_host(config: ClusterConfig, control: ControlClient) -> str:
-    return str(_call_here(config, control, "console_host", {})["host"])
 
 
 def _call_here(config: ClusterConfig, control: ControlClient, method: str, params: dict[str, Any]) -> Any:

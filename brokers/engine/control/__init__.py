@@ -136,6 +136,7 @@ remove_node               {"node"}, asked of another one           it votes no m
 reload_members            {}                                       cluster.json is another now
 console_host              {}                                       {"host"}: the address of the machine that
                                                                    runs the console, or ""
+                                                                   {"is_claimed"}: false until set_console_host
 set_console_host          {"host"}
 ========================= ======================================== =======================================
 

@@ -40,8 +40,8 @@ class ConsoleHostApi(Api):
         await self._decided(self._node.broker.await_lease)
         vhost = self._state.vhosts.get(CONSOLE_VHOST)
         tags = () if vhost is None else vhost.tags
-        hosts = (tag.removeprefix(_TAG_PREFIX) for tag in tags if tag.startswith(_TAG_PREFIX))
-        return {"host": next(hosts, self._legacy_host)}
+        hosts = [tag.removeprefix(_TAG_PREFIX) for tag in tags if tag.startswith(_TAG_PREFIX)]
+        return {"host": hosts[0] if hosts else self._legacy_host, "is_claimed": bool(hosts)}
 
     async def do_set_console_host(self, params: Params) -> object:
         await self._commit(commands.set_vhost(CONSOLE_VHOST, "", (_TAG_PREFIX + text(params, "host"),)))
