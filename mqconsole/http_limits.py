@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import daphne.server
 from daphne.http_protocol import HTTPFactory, WebRequest
+from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
 from django.conf import settings
 from django.contrib.auth import get_user
 from django.db import connections
@@ -48,6 +49,7 @@ WARNING_INTERVAL_S: Final = 60
 def install() -> None:
     """Apply the limits to a Daphne server that has not started yet."""
     daphne.server.HTTPFactory = LimitedFactory
+    WebSocketFactory.protocol = LimitedWebSocket
 
 
 def max_body_bytes(session_key: str) -> int:
@@ -226,6 +228,17 @@ class LimitedRequest(WebRequest):
             f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
         )
         self.channel.loseConnection()
+
+
+class LimitedWebSocket(WebSocketProtocol):
+    """Limits only incoming messages. Autobahn has one setting for both directions, and page updates are larger."""
+
+    def sendMessage(self, *args: Any, **kwargs: Any) -> None:
+        self.maxMessagePayloadSize = 0
+        try:
+            super().sendMessage(*args, **kwargs)
+        finally:
+            self.maxMessagePayloadSize = MAX_WEBSOCKET_MESSAGE_BYTES
 
 
 class LimitedFactory(HTTPFactory):

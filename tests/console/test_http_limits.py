@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from mqconsole.http_limits import MAX_WEBSOCKET_MESSAGE_BYTES
 from mqconsole.paths import SOURCE_ROOT
 from tests.patience import PATIENCE
 
@@ -183,14 +184,33 @@ def test_anonymous_websockets_are_closed_and_release_their_slot(
     assert "No route found" not in server.log.read_text()
 
 
+def open_live_page(client: socket.socket, server: Server, page: str) -> None:
+    client.sendall(
+        f"GET /live/?view=/clusters/local/{page} HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\n"
+        f"Cookie: sessionid={server.sessions['admin']}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+        f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n\r\n".encode()
+    )
+    head = b""
+    while not head.endswith(b"\r\n\r\n"):
+        head += client.recv(1) or pytest.fail(f"the handshake ended after {head!r}")
+    assert head.split()[1] == b"101"
+
+
+def test_page_updates_may_exceed_the_limit_for_client_messages(server: Server) -> None:
+    with server.connect() as client, client.makefile("rb") as stream:
+        open_live_page(client, server, "audit/")
+        size = 0
+        while size <= MAX_WEBSOCKET_MESSAGE_BYTES:
+            _opcode, size = stream.read(2)
+            if size >= 126:  # RFC 6455, section 5.2: an extended length follows
+                size = int.from_bytes(stream.read(2 if size == 126 else 8))
+            stream.read(size)
+            client.sendall(b"\x81\x81\0\0\0\0.")  # the page's acknowledgement
+
+
 def test_a_large_websocket_frame_closes_the_connection(server: Server) -> None:
     with server.connect() as client:
-        client.sendall(
-            "GET /live/?view=/clusters/local/settings/ HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\n"
-            f"Cookie: sessionid={server.sessions['admin']}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-            f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n\r\n".encode()
-        )
-        assert client.recv(4096).split()[1] == b"101"
+        open_live_page(client, server, "settings/")
         client.settimeout(15)  # shorter than the ping timeout, which would close the connection too
         with suppress(ConnectionError):
             client.sendall(b"\x82\xfe\x20\x00" + bytes(4 + 0x2000))
