@@ -60,7 +60,7 @@ class OperationAdmin(ReadOnlyAdmin):
     list_select_related = ("cluster", "who")
     fields = (*list_display, "step", "error", "started", "finished")
 
-    def lookup_allowed(self, lookup: str, value: Any, request: HttpRequest | None = None) -> bool:
+    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
         """Allow only the list's own filters. Django would accept any field, such as ``result__icontains``."""
         return lookup.partition("__")[0] in self.list_filter and super().lookup_allowed(
             lookup, value, request

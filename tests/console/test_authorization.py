@@ -373,7 +373,7 @@ def test_the_django_admin_neither_shows_nor_searches_message_contents(
     response = admin.get(f"{url}{operation.pk}/change/")
     assert response.status_code == 200
     assert SECRET not in response.content.decode()
-    assert admin.get(url, {"state__exact": "done", "cluster__id__exact": row.pk}).status_code == 200
+    assert admin.get(url, {"state__exact": "done", "cluster__id__exact": str(row.pk)}).status_code == 200
     for field in stored:
         assert admin.get(url, {f"{field}__icontains": SECRET}).status_code == 400
 
