@@ -8,11 +8,13 @@ import pytest
 from django.test import Client
 from django.views import View
 
+from brokers.live.watcher import watcher_of
 from brokers.models import Cluster
 from brokers.views.base import PageView
 from brokers.views.cluster_form import ClusterForm
 from tests.addresses import path_of, patterns
 from tests.console.fake import FakeCluster
+from tests.patience import PATIENCE
 
 WHY = "clusters of kind &#x27;pigeons&#x27; can&#x27;t be operated"
 
@@ -37,9 +39,10 @@ def test_each_of_its_live_pages_answers(abroad: Cluster, viewer: Client) -> None
 
 
 def test_the_others_are_measured_and_administered_as_before(
-    abroad: Cluster, signed_in: Callable[[str], Client]
+    abroad: Cluster, row: Cluster, signed_in: Callable[[str], Client]
 ) -> None:
     admin = signed_in("admin")
+    assert watcher_of(row).state.known.wait(PATIENCE)  # /readyz waits only briefly for the first state
     answer = admin.get("/readyz")
     assert (answer.status_code, answer.json()["clusters"]) == (200, {"abroad": "unknown kind", "local": "ok"})
     for page in ("/metrics", "/metrics/per-object", "/metrics/detailed?family=connection_metrics"):
