@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import secrets
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -20,7 +21,6 @@ from brokers.shared.translatable import gettext as _
 PART_BYTES: Final = 32 << 20
 """Bytes of messages after which a part is closed; a single message may be longer."""
 LEVEL: Final = 3
-KEYED_PREFIX: Final = "hmac:"
 
 
 class Digest:
@@ -42,15 +42,22 @@ class Digest:
         return hashlib.sha256(self._content.digest() + self._lengths.digest()).hexdigest()
 
     def for_manifest(self, keys: Keys) -> str:
-        """Return the digest to store. Manifests are not encrypted, and a plain digest would confirm guesses."""
-        if keys.encrypting is None:
-            return self.hexdigest()
-        return KEYED_PREFIX + keys.sign(f"messages {self.hexdigest()}".encode())
+        """Return the digest to store, which is keyed and salted if the backup is encrypted.
+
+        Manifests are not encrypted. A plain digest would confirm guesses of the messages, and an unsalted one would
+        match that of a queue into which an attacker has published a guess.
+        """
+        return self.hexdigest() if keys.encrypting is None else self._keyed(keys, secrets.token_hex(16))
 
     def matches(self, file: File, keys: Keys) -> bool:
         """Return whether these are the messages that the manifest lists for ``file``."""
-        expected = self.for_manifest(keys) if file.digest.startswith(KEYED_PREFIX) else self.hexdigest()
+        salt, is_keyed, _signature = file.digest.partition(":")
+        expected = self._keyed(keys, salt) if is_keyed else self.hexdigest()
         return (self.messages, expected) == (file.messages, file.digest)
+
+    def _keyed(self, keys: Keys, salt: str) -> str:
+        signature = keys.sign(f"messages {salt} {self.hexdigest()}".encode())
+        return f"{salt}:{signature}"
 
 
 def part_path(queue: int, part: int) -> str:

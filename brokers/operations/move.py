@@ -84,7 +84,9 @@ class MoveQueue(QueueKind, LongKind):
     goes_on = True
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
-        yield Access(writes=(Resource(cluster=params["to_cluster"]),))
+        # The move creates the queue's bindings and dead-letter settings in the target, as ``Bind`` would.
+        target = (Resource(cluster=params["to_cluster"]),)
+        yield Access(reads=target, writes=target)
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         fixed = {

@@ -202,8 +202,11 @@ class MessageSearchView(ClusterView):
         except ValueError as error:
             return render(request, "search/messages.html", context | {"trouble": str(error)}, status=400)
         if text:
-            histories = self.cluster.adapter().histories()
-            kept = state_of(self.cluster).queues.copy() if histories is None else histories.kept()
+            try:
+                histories = self.cluster.adapter().histories()
+                kept = state_of(self.cluster).queues.copy() if histories is None else histories.kept()
+            except ClusterError as error:
+                return render(request, "search/messages.html", context | {"trouble": str(error)}, status=503)
             queues = sorted(key for key in kept if self.cluster.readable.has(*key))
             at = bisect_left(queues, (form.get("vhost", ""), form.get("name", "")))
             context |= self._look(text, queues, at, before)

@@ -8,12 +8,13 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
+import re
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from django.utils.translation import gettext as _
 
@@ -24,6 +25,7 @@ from monitoring.notify.message import AlertMessage, Undelivered
 SHORTEST_SECRET: Final = 16
 SIGNATURE: Final = "X-MQConsole-Signature"
 TIMESTAMP: Final = "X-MQConsole-Timestamp"
+MIN_SECRET_CHARS: Final = 6
 PASSING: Final = (408, 425, 429)
 """Refusals that are about now, not about what was sent."""
 
@@ -80,12 +82,22 @@ def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
         raise Undelivered(str(error)) from error
     if 200 <= answer.status < 300:
         return str(answer.status)
-    text = answer.body[:200].decode("utf-8", "replace")
+    text = redact(answer.body.decode("utf-8", "replace"), settings["url"])[:200]
     raise Undelivered(
         f"{answer.status} {' '.join(text.split())}".strip(),
         retry_after=_retry_after(answer.headers),
         lasting=answer.status < 500 and answer.status not in PASSING,
     )
+
+
+def redact(text: str, url: str) -> str:
+    """Mask the parts of ``url`` that can be secrets. Error pages echo them, and every observer sees the error."""
+    parts = urlsplit(url)
+    words = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
+    for word in sorted(words, key=len, reverse=True):
+        if len(word) >= MIN_SECRET_CHARS:
+            text = text.replace(word, "***").replace(unquote(word), "***")
+    return text
 
 
 def _retry_after(headers: Mapping[str, str]) -> float:

@@ -188,6 +188,14 @@ def test_operations_that_disclose_nothing_need_no_read_access(
     assert is_allowed(grant(OPERATE), kind, params)
 
 
+def test_a_move_requires_read_access_to_the_cluster_in_which_it_creates_bindings(grant: Grant) -> None:
+    params = {**PAYROLL, "to_cluster": "prod"}
+    grant(OPERATE)
+    grant(READ, clusters="local")
+    assert not is_allowed(grant(READ, clusters="prod", queues="payroll"), "move-queue", params)
+    assert is_allowed(grant(READ, clusters="prod"), "move-queue", params)
+
+
 @pytest.mark.parametrize("headers", [{"CC": ["payroll"]}, {"BCC": []}, {"x-death": []}, [["CC", "payroll"]]])
 def test_a_limited_role_cannot_write_routing_headers(grant: Grant, headers: object) -> None:
     user = grant(OPERATE, READ, queues="team-a.*")

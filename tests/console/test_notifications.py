@@ -227,6 +227,12 @@ def test_an_escalation_that_waits_is_dropped_when_somebody_acknowledges(hook: We
 # --- failures -----------------------------------------------------------------------------------------
 
 
+def test_an_error_page_does_not_reveal_the_secret_parts_of_a_webhook_url() -> None:
+    url = "https://example.org/hook/path-secret?token=query%2Bsecret"
+    page = "Cannot POST /hook/path-secret?token=query%2Bsecret (query+secret)"
+    assert webhook.redact(page, url) == "Cannot POST /hook/***?token=*** (***)"
+
+
 def test_a_webhook_that_fails_is_tried_again_by_the_same_key(hook: Webhook) -> None:
     channel = hook_channel(hook)
     hook.answers.extend([(500, {}), (429, {"Retry-After": "1200"}), (302, {"Location": "http://10.0.0.1/"})])

@@ -91,6 +91,7 @@ def test_the_manifest_of_an_encrypted_backup_confirms_no_guess_of_the_messages(
 ) -> None:
     digest, (part,) = Digest(BLOCKS), manifest.queues[0].parts
     assert digest.hexdigest().encode() not in store.read(NAME, "manifest.json", 1 << 20)
+    assert digest.for_manifest(keys) != part.digest
     assert digest.matches(part, keys)
     assert digest.matches(replace(part, digest=digest.hexdigest()), keys)  # as written before format 5
     assert not Digest(BLOCKS[::-1]).matches(part, keys)
