@@ -21,11 +21,11 @@ from brokers import adapters
 from brokers.shared.authorization import (
     READ,
     Access,
+    AccessDenied,
     Principal,
     Requirement,
     Resource,
     authorize,
-    is_authorized,
 )
 from brokers.shared.encrypted_fields import EncryptedJSONField
 from brokers.shared.message_body import Schema
@@ -112,7 +112,11 @@ class Cluster(models.Model):
 
     def allows(self, requirements: Iterable[Requirement]) -> bool:
         """Return whether this row's principal meets ``requirements``."""
-        return is_authorized(self.principal, self.slug, requirements)
+        try:
+            self.authorize(requirements)
+        except AccessDenied:
+            return False
+        return True
 
     def others(self) -> list[Cluster]:
         """Return the other clusters that this row's principal may operate in their entirety."""

@@ -160,15 +160,6 @@ def authorize(principal: Principal | None, cluster: str, requirements: Iterable[
             raise AccessDenied(_denial_message(permission, resource))
 
 
-def is_authorized(principal: Principal | None, cluster: str, requirements: Iterable[Requirement]) -> bool:
-    """Return whether ``authorize`` accepts these arguments."""
-    try:
-        authorize(principal, cluster, requirements)
-    except AccessDenied:
-        return False
-    return True
-
-
 def covers(scope: Reach, resource: Resource) -> bool:
     """Return whether ``scope``, which must be that of the resource's cluster, includes ``resource``."""
     if resource.is_placeholder:

@@ -110,7 +110,7 @@ class User(AbstractUser):
         return next((name for name in (*reversed(SHIPPED), *names) if name in names), "no role")
 
     def get_session_auth_hash(self) -> str:
-        """What a session rests on: the password, and the word that ``revoke_credentials`` changes."""
+        """Return a hash that changes with the password and with each call of ``revoke_credentials``."""
         return self._session_hash(None)
 
     def get_session_auth_fallback_hash(self) -> Iterator[str]:

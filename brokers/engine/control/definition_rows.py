@@ -51,9 +51,9 @@ class VHost:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user of the broker; nobody can read its password, or what is kept of it.
+    """A broker user, without its password or password hash.
 
-    ``limits``: ``max-connections`` and ``max-channels`` where there are any.
+    ``limits`` contains ``max-connections`` and ``max-channels`` if they are set.
     """
 
     name: str
