@@ -74,6 +74,8 @@ pytest: $(VENV)/.dev-installed $(ASSETS) $(WORDS)
 
 test-integration: $(VENV)/.dev-installed $(ASSETS) $(WORDS) rabbitmq
 	@sh requirements/debian.sh integration
+	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
+	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
 	@$(PYTEST) --tier integration $(PARALLEL) --durations=25 $(PYTEST_ARGS)
 
 rabbitmq: $(VENV)/.dev-installed
@@ -146,3 +148,4 @@ lock: $(VENV)/.dev-installed
 	$(LOCK) --output-file requirements/run.lock pyproject.toml
 	$(LOCK) --output-file requirements/npm.lock requirements/npm.in
 	$(LOCK) --output-file requirements/dev.lock --constraints requirements/run.lock --group dev pyproject.toml
+	$(LOCK) --output-file requirements/amqp10.lock --constraints requirements/dev.lock requirements/amqp10.in

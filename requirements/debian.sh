@@ -80,6 +80,8 @@ else
     ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || missing="$missing postgresql"
     have openssl || missing="$missing openssl"
     have systemd-analyze || missing="$missing systemd"
+    have gcc || missing="$missing gcc libc6-dev"
+    ls /usr/include/python3*/Python.h >/dev/null 2>&1 || missing="$missing python3-dev"
     have git || missing="$missing git"
 fi
 if [ -z "$missing" ]; then

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from brokers.supervisor.child import end_with_parent
-from tests.cluster.harness import free_base
+from tests.cluster.harness import free_base, free_port
 from tests.patience import PATIENCE, until_ready
 
 FAST_TICKS: Final = "-rabbit quorum_tick_interval 500 -rabbit stream_tick_interval 500"
@@ -24,6 +24,7 @@ ONE_SCHEDULER: Final = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio non
 """One Erlang scheduler without busy waiting, which leaves the CPU to other tests. Benchmarks do not use it."""
 STARTED: Final = " completed with "
 """A node prints this, followed by the number of its plugins, when it has started."""
+PLUGINS: Final = ("management", "shovel_management", "federation_management", "mqtt", "stream")
 RETENTION_POLICIES: Final = ("global", "basic", "detailed")
 
 
@@ -66,8 +67,9 @@ OLDEST: Final = Release("3.10", Path("/usr/lib/rabbitmq"), "apt-get install rabb
 class RabbitCluster:
     """A cluster of RabbitMQ nodes under ``home``. The context manager stops every process that it started.
 
-    Node i accepts clients on ``ports[i]``; with ``management`` its HTTP API is at ``urls[i]``. The cluster runs its
-    own epmd (Erlang's port mapper), because one that a node starts would outlive the node.
+    Node i accepts clients on ``ports[i]``; with ``management`` its HTTP API is at ``urls[i]``, and it listens on
+    ``mqtt_ports[i]`` and ``stream_ports[i]``. The cluster runs its own epmd (Erlang's port mapper), because one
+    that a node starts would outlive the node.
     """
 
     def __init__(
@@ -78,6 +80,8 @@ class RabbitCluster:
         self._search_path = release.search_path
         base = free_base(nodes + 1)
         self.ports = [base + number for number in range(nodes)]
+        self.mqtt_ports: list[int] = []
+        self.stream_ports: list[int] = []
         self._management = management
         self._mapper = base + nodes
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -165,8 +169,13 @@ class RabbitCluster:
             found = "cluster_formation.classic_config.nodes"
             lines = [f"{found}.{one + 1} = {self.node(one)}" for one in (0, number)]
         if self._management:
-            (folder / "plugins").write_text("[rabbitmq_management,rabbitmq_shovel_management].\n")
+            (folder / "plugins").write_text(f"[{','.join(f'rabbitmq_{name}' for name in PLUGINS)}].\n")
+            self.mqtt_ports.append(free_port())
+            self.stream_ports.append(free_port())
             lines += [
+                f"mqtt.listeners.tcp.1 = 127.0.0.1:{self.mqtt_ports[number]}",
+                f"stream.listeners.tcp.1 = 127.0.0.1:{self.stream_ports[number]}",
+                "stream.advertised_host = 127.0.0.1",
                 "management.tcp.ip = 127.0.0.1",
                 f"management.tcp.port = {self.ports[number] + 10_000}",
                 # Tests wait for metrics: collect them every 500 ms and retain one sample per second.
