@@ -159,6 +159,7 @@ class Operation(models.Model):
         RUNNING = "running"
         PAUSED = "paused"
         DONE = "done"
+        PARTIAL = "partial"
         FAILED = "failed"
         CANCELLED = "cancelled"
 
@@ -170,8 +171,6 @@ class Operation(models.Model):
 
     OPEN = (State.PLANNED, State.CONFIRMED, State.RUNNING, State.PAUSED)
     """States in which there is still something to come."""
-    PARTIAL = "partial"
-    """The ``ending`` of an operation that created or used a partial backup."""
 
     kind = models.CharField(max_length=40)
     cluster = models.ForeignKey(Cluster, on_delete=models.PROTECT, related_name="operations")
@@ -247,11 +246,14 @@ class Operation(models.Model):
 
     @property
     def ending(self) -> str:
-        """The state, or a more specific one if the result is partial or redriven messages died again."""
-        if self.state == self.State.DONE and self.result.get("partial"):
-            return self.PARTIAL
+        """The state, or a more specific one if redriven messages died again."""
         died_again = self.result.get("came_back") or self.result.get("elsewhere")
         return "died-again" if self.state == self.State.DONE and died_again else self.state
+
+    @property
+    def problems(self) -> list[str]:
+        """All discrepancies that the verification of the result found."""
+        return list(self.result.get("problems", ()))
 
     @property
     def seconds(self) -> float | None:

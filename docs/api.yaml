@@ -266,12 +266,13 @@ components:
         starts: {type: string, format: date-time}
         ends: {type: string, format: date-time}
         who: {type: [string, "null"]}
-    State: {enum: [planned, confirmed, running, paused, done, failed, cancelled]}
+    State: {enum: [planned, confirmed, running, paused, done, partial, failed, cancelled]}
     Plan:
       type: object
       properties:
         lines: {type: array, items: {type: string}}
         warnings: {type: array, items: {type: string}}
+        risks: {type: array, description: "The plan is refused unless the parameter accept_risks lists the type of each risk.", items: {type: object, properties: {type: {enum: [loss, reordering, alteration]}, text: {type: string}}}}
         refusal: {type: string, description: "Why it can't be done; empty if it can."}
     Begin:
       type: object
@@ -292,7 +293,7 @@ components:
         progress: {type: integer, minimum: 0, maximum: 100}
         step: {type: string}
         plan: {$ref: "#/components/schemas/Plan"}
-        result: {type: object}
+        result: {type: object, description: "If the verification failed, `problems` lists every discrepancy."}
         error: {type: string}
         reason: {type: string}
         who: {type: [string, "null"]}

@@ -206,6 +206,10 @@ class Cluster(ABC):
         """``refusals``, and what can't be done to queues of this one's type."""
         return self.refusals
 
+    def release_warnings(self) -> tuple[str, ...]:
+        """Return the warnings about the broker's release that every plan includes."""
+        return ()
+
     @abstractmethod
     def snapshot(self) -> Change:
         """Everything, now, as a full ``Change``."""

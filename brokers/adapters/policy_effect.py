@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from brokers.adapters.base import Queue
+from brokers.adapters.queue_behavior import as_model, merged_definition
 from brokers.adapters.topology import Policy
-from brokers.engine.core.model import policies as model
 from brokers.engine.core.model.queue_settings import Overflow, QueueSettings, settings
 
 
@@ -31,7 +31,7 @@ class Loss:
 
 def covered(policy: Policy, queues: Iterable[Queue]) -> list[Queue]:
     """The queues that ``policy`` matches, whether or not another one wins there."""
-    known = _model(policy)
+    known = as_model(policy)
     return [
         queue
         for queue in queues
@@ -78,16 +78,4 @@ def _ready(queue: Queue) -> int:
 
 
 def _settings(queue: Queue, policies: Sequence[Policy]) -> QueueSettings:
-    own, operators = (
-        model.effective(
-            [_model(policy) for policy in policies if policy.operator is operator],
-            queue.name,
-            *queue.policy_kinds,
-        )
-        for operator in (False, True)
-    )
-    return settings(queue.arguments, queue.type, model.merged(own, operators))
-
-
-def _model(policy: Policy) -> model.Policy:
-    return model.Policy(policy.name, policy.pattern, policy.apply_to, policy.priority, policy.definition)
+    return settings(queue.arguments, queue.type, merged_definition(queue, policies))

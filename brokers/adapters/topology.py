@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from brokers.adapters.base import QueueKey
+from brokers.adapters.base import Queue, QueueKey
 from brokers.adapters.listing import ALL, Listing, Query
+from brokers.adapters.queue_behavior import QueueBehavior as QueueBehavior
+from brokers.adapters.queue_behavior import behavior_of, merged_definition
 from brokers.engine.control.definition_rows import (
     Arguments,
     Binding,
@@ -22,6 +24,7 @@ from brokers.engine.control.definition_rows import DeadLetterRoute as DeadLetter
 from brokers.engine.control.definition_rows import Reached as Reached
 from brokers.engine.control.definition_rows import RoutingStep as RoutingStep
 from brokers.engine.core.model.delayed import DELAYED_MESSAGE as DELAYED_MESSAGE
+from brokers.engine.core.model.queue_settings import Overflow as Overflow
 from brokers.engine.core.model.topology import RESERVED_PREFIX as RESERVED_PREFIX
 
 
@@ -65,6 +68,16 @@ class Topology(ABC):
     @abstractmethod
     def in_force(self, queue: QueueKey) -> InForce:
         """Which policy holds for a queue, and where each of its settings comes from."""
+
+    def behaviors(
+        self, queues: Sequence[Queue], extra: Sequence[Policy] = ()
+    ) -> dict[QueueKey, QueueBehavior]:
+        """Return the behavior of ``queues`` under the current policies and the ``extra`` ones.
+
+        Only the key, the type and the arguments of a queue are read, so it does not need to exist yet.
+        """
+        policies = [*self.policies(), *extra]
+        return {queue.key: behavior_of(queue, merged_definition(queue, policies)) for queue in queues}
 
     @abstractmethod
     def route(

@@ -16,7 +16,8 @@ from django.core.management.base import BaseCommand, CommandError
 from brokers.adapters.base import ClusterError
 from brokers.models import Cluster, Operation
 from brokers.operations import KINDS, runner, worker
-from brokers.operations.base import Kind, LongKind
+from brokers.operations.base import Kind, LongKind, Plan
+from brokers.operations.risks import RISK_LABELS
 
 WIDTH = 30
 PARTIAL_EXIT_STATUS = 3
@@ -58,13 +59,15 @@ class ClusterCommand(BaseCommand):
     ) -> Operation | None:
         """Plan an operation and confirm it; None when the plan was only to be shown, and of it ``figures`` to
         programs. Raises ``ClusterError``."""
+        if options.get("accept_risk"):
+            params = {**params, "accept_risks": options["accept_risk"]}
         plan = kind.plan(cluster, cluster.adapter(), params)
         if plan.refusal:
             raise CommandError(plan.refusal)
         if options["dry_run"]:
             known = {**plan.params, "lines": plan.lines, "warnings": plan.warnings}
             found = json.dumps({name: known[name] for name in figures}) if options["json"] and figures else ""
-            self.stdout.write(found or "\n".join((*plan.lines, *plan.warnings)))
+            self.stdout.write(found or format_plan(plan))
             return None
         rate = options.get("rate") or None
         return runner.confirm(kind, cluster, plan, reason=options.get("reason", ""), rate=rate)
@@ -108,6 +111,23 @@ class QueueCommand(ClusterCommand):
         return {**queue, "positions": options["position"], "groups": options["group"]}
 
 
+def add_risk_argument(parser: ArgumentParser) -> None:
+    """Add the ``--accept-risk`` option that ``ClusterCommand.begin`` reads."""
+    parser.add_argument(
+        "--accept-risk",
+        action="append",
+        choices=list(RISK_LABELS),
+        help="run the operation although its plan reports this risk to messages (repeatable)",
+    )
+
+
+def format_plan(plan: Plan) -> str:
+    """Return the sentences of a plan, one per line, followed by the reason for refusing it."""
+    risks = [f"Risk of {risk.type}: {risk.text}" for risk in plan.risks]
+    refusal = "Refused unless these risks are accepted." if plan.risks and plan.refusal else plan.refusal
+    return "\n".join(filter(None, (*plan.lines, *plan.warnings, *risks, refusal)))
+
+
 def finish(command: BaseCommand, operation: Operation, as_json: bool) -> None:
     """Run ``operation`` here to its end and report. Raises CommandError when it failed."""
     carry_out(operation, command)
@@ -144,20 +164,25 @@ def report(command: BaseCommand, operation: Operation, as_json: bool, **more: An
     if as_json:
         row = {"operation": operation.pk, "state": operation.state, "error": operation.error}
         command.stdout.write(json.dumps({**row, **operation.result, **more}))
-    if operation.state != Operation.State.DONE:
-        raise CommandError(operation.error or f"the operation is {operation.state}")
-    if operation.ending == Operation.PARTIAL:
-        raise CommandError(operation.step, returncode=PARTIAL_EXIT_STATUS)
+    _raise_unless_done(operation)
     if not as_json:
         command.stdout.write(operation.step)
+
+
+def _raise_unless_done(operation: Operation) -> None:
+    if operation.state == Operation.State.DONE:
+        return
+    is_partial = operation.state == Operation.State.PARTIAL
+    summary = operation.step if is_partial else operation.error or f"the operation is {operation.state}"
+    unlisted = [problem for problem in operation.problems if problem not in summary]
+    raise CommandError("\n".join((summary, *unlisted)), returncode=PARTIAL_EXIT_STATUS if is_partial else 1)
 
 
 def do(kind: Kind, cluster: Cluster, params: Mapping[str, Any]) -> Operation:
     """Plan an operation and carry it out. Raises CommandError when it fails, ClusterError when it is refused."""
     operation = runner.order(kind, cluster, params)
     carry_out(operation)
-    if operation.state != Operation.State.DONE:
-        raise CommandError(operation.error)
+    _raise_unless_done(operation)
     return operation
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final
 
@@ -43,7 +43,7 @@ from brokers.operations.parameters import KEYS, TEXTS, optional, takes
 from brokers.operations.placement import cannot, example, some
 from brokers.shared.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.shared.naming import queue_name
-from brokers.shared.translatable import gettext, gettext_lazy, joined, ngettext
+from brokers.shared.translatable import gettext, gettext_lazy, ngettext
 from brokers.shared.translatable import gettext as _
 from brokers.templatetags.mq import duration, size
 
@@ -57,6 +57,7 @@ class BackUp(LongKind):
 
     name: ClassVar[str] = "backup"
     title = gettext_lazy("Backup")
+    can_be_partial = True
     access = WRITES_CLUSTER
     parameters = takes(queues=optional(KEYS))
     unit: ClassVar[str] = "bytes"
@@ -175,6 +176,9 @@ class BackUp(LongKind):
             **partial_fields([LeftOut(**row).key for row in backup.unavailable]),
         }
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return partial_warnings(result.get("unavailable", ()))
+
     def summary(self, result: Mapping[str, Any]) -> str:
         text = gettext("Saved: %(messages)s of %(queues)s, %(size)s, %(stored)s as stored.") % {
             "messages": counted.messages(result["messages"]),
@@ -186,7 +190,7 @@ class BackUp(LongKind):
             text += " " + gettext("%s were settled and let go before they could be read.") % (
                 f"{result['gone']:,}"
             )
-        return with_partial_notice(text, result)
+        return text
 
 
 def owner_of_backup(row: models.Cluster, name: str) -> Resource:
@@ -212,11 +216,6 @@ def partial_warnings(unavailable: Sequence[SourceKey]) -> Iterator[str]:
             "queues": counted.queues(len(unavailable)),
             "names": _format_queues(unavailable),
         }
-
-
-def with_partial_notice(summary: str, result: Mapping[str, Any]) -> str:
-    """Prefix ``summary`` with a warning if ``result`` has the ``partial_fields`` of a partial backup."""
-    return joined(" ", (*partial_warnings(result.get("unavailable", ())), summary))
 
 
 def _format_queues(keys: Sequence[SourceKey]) -> str:
@@ -334,6 +333,7 @@ class Recovery(LongKind):
 
     name: ClassVar[str] = "recovery"
     title = gettext_lazy("Recovery")
+    can_be_partial = True
     access = WRITES_CLUSTER
     unit: ClassVar[str] = ""
 
@@ -394,8 +394,11 @@ class Recovery(LongKind):
             **partial_fields([LeftOut(**row).key for row in backup.unavailable]),
         }
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return partial_warnings(result.get("unavailable", ()))
+
     def summary(self, result: Mapping[str, Any]) -> str:
-        text = gettext(
+        return gettext(
             "%(messages)s of %(queues)s, as they were at %(moment)s, are the backup %(name)s now."
         ) % {
             "messages": counted.messages(result["messages"]),
@@ -403,7 +406,6 @@ class Recovery(LongKind):
             "moment": _shown(result["moment"]),
             "name": result["name"],
         }
-        return with_partial_notice(text, result)
 
 
 def _lines(point: Point, queues: Sequence[Track], name: str, asked: float) -> Iterator[str]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import wraps
 from itertools import chain
 from typing import Any, ClassVar, Final, final
@@ -26,6 +26,7 @@ from brokers.adapters.base import (
 from brokers.adapters.messages import Message
 from brokers.message_audit import record_message_access
 from brokers.operations.parameters import TEXT, Schema, takes
+from brokers.operations.risks import Risk, risk_refusal, types_of
 from brokers.shared import trace_context
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement
 from brokers.shared.naming import queue_name
@@ -59,6 +60,8 @@ class Plan:
     refusal: str = ""
     messages: Sequence[Message] = ()
     """A sample of the affected messages for the dialog. It is not stored."""
+    risks: tuple[Risk, ...] = ()
+    """Ways in which messages could be damaged. The framework sets ``refusal`` unless all of them are accepted."""
 
     def as_json(self) -> dict[str, Any]:
         """As it is kept with the operation."""
@@ -79,7 +82,7 @@ Planning = Callable[[Any, models.Cluster, Cluster, Mapping[str, Any]], Plan]
 
 
 def _checked(plan: Planning) -> Planning:
-    """Wrap ``plan`` so that every call opens a tracing span and is authorized.
+    """Wrap ``plan`` so that every call opens a tracing span, is authorized and has its risks assessed.
 
     The request is authorized before the cluster is queried, and again with the parameters that the plan resolved.
     """
@@ -95,14 +98,31 @@ def _checked(plan: Planning) -> Planning:
             try:
                 refuse(cluster.refusals.get(self.needs, ""))
                 result = plan(self, row, cluster, params)
+                if result.refusal:
+                    return result
+                row.authorize(self.requirements(row, result.params))
+                risks = (*result.risks, *self.assess_risks(row, cluster, result.params))
             except Impossible as error:
                 span.set(refusal=str(error))
                 return Plan(refusal=str(error))
-            if not result.refusal:
-                row.authorize(self.requirements(row, result.params))
-            return result
+            warnings = tuple(dict.fromkeys((*result.warnings, *cluster.release_warnings())))
+            return _with_risks(replace(result, warnings=warnings), risks, params)
 
     return checked
+
+
+def _with_risks(plan: Plan, risks: tuple[Risk, ...], params: Params) -> Plan:
+    """Add ``risks`` to ``plan``, and refuse it unless ``params`` accept all of them."""
+    if not risks:
+        return plan
+    return replace(
+        plan,
+        risks=risks,
+        refusal=risk_refusal(risks, params),
+        basis={**plan.basis, "risks": types_of(risks)},
+        # Only the risks that the plan showed count as accepted while the operation runs.
+        params={**plan.params, "accept_risks": types_of(risks)},
+    )
 
 
 def is_search(params: Params) -> bool:
@@ -130,6 +150,10 @@ class Kind(ABC):
     """What it is done to, as people read it, with the names of parameters in braces."""
     said: ClassVar[str] = ""
     """What is said when it is done, with what the result has; ``summary``, where there is more to it."""
+    can_be_partial: ClassVar[bool] = False
+    """True if a run can achieve a part of its goal. Otherwise a problem in ``verify_result`` is a failure."""
+    settle_timeout_s: ClassVar[float] = 0.0
+    """Time for which ``verify_result`` is repeated while it finds problems, for outcomes that appear late."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -174,6 +198,18 @@ class Kind(ABC):
     @abstractmethod
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         """Do it; the result, as JSON. Raises ``ClusterError``."""
+
+    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Risk]:
+        """Return the risks of a run with the planned ``params``. Raises ``ClusterError``."""
+        return ()
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        """Read the outcome of a run back from the authoritative source, and return a sentence per discrepancy.
+
+        The framework calls this after every run, possibly several times, so it must not change anything. Cached
+        statistics are not authoritative. Raises ``ClusterError``.
+        """
+        return ()
 
     def summary(self, result: Mapping[str, Any]) -> str:
         """A result in one sentence."""

@@ -183,10 +183,10 @@ def _back_up_invoices(demo: models.Demo) -> None:
     _update(demo, backup_name=plan.params["name"])
     operation = runner.confirm(kind, demo.cluster, plan, reason="Demo")
     worker.run_to_completion(operation)
+    if operation.state == models.Operation.State.PARTIAL:
+        raise Refused(operation.step)
     if operation.state != models.Operation.State.DONE:
         raise Refused(operation.error or _("The demo's backup was canceled."))
-    if operation.ending == models.Operation.PARTIAL:
-        raise Refused(operation.step)
 
 
 def _remove(cluster: Cluster, demo: models.Demo) -> None:

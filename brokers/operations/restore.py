@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, ClassVar, Final
 
@@ -24,7 +24,6 @@ from brokers.operations.backup import (
     owner_of_backup,
     partial_fields,
     partial_warnings,
-    with_partial_notice,
 )
 from brokers.operations.base import (
     ADMINISTERS_CLUSTER,
@@ -57,6 +56,7 @@ class Restore(LongKind):
 
     name: ClassVar[str] = "restore"
     title = gettext_lazy("Restore")
+    can_be_partial = True
     # Renaming diverts the saved messages, and restored bindings and policies divert future ones.
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,))
     parameters = takes(
@@ -179,6 +179,9 @@ class Restore(LongKind):
             "conflicts": definitions.get("conflicts", []),
         }
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return partial_warnings(result.get("unavailable", ()))
+
     def summary(self, result: Mapping[str, Any]) -> str:
         text = gettext("Brought back: %(written)s. Made: %(made)s.") % {
             "written": counted.messages(result["written"]),
@@ -193,7 +196,7 @@ class Restore(LongKind):
                 "count": f"{len(result['conflicts']):,}",
                 "first": result["conflicts"][0],
             }
-        return with_partial_notice(text, result)
+        return text
 
 
 def _stretch(queue: SavedQueue, params: Mapping[str, Any]) -> tuple[int, int]:

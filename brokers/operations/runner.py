@@ -14,6 +14,7 @@ from brokers.models import Cluster, Operation
 from brokers.operations import KINDS, requirements_of, worker
 from brokers.operations.base import Kind, LongKind, Params, Plan, refuse, with_secret
 from brokers.operations.bulk import MANY_SUFFIX
+from brokers.operations.verification import conclude
 from brokers.shared import trace_context
 from brokers.shared.authorization import Principal, authorize
 from brokers.shared.translatable import gettext as _
@@ -140,7 +141,8 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
         span.note("step", step=step, percent=percent)
 
     try:
-        operation.result = kind.run(operation.cluster.adapter(), operation.params, report)
+        cluster = operation.cluster.adapter()
+        outcome = conclude(kind, cluster, operation.params, kind.run(cluster, operation.params, report))
     except ClusterError as error:
         operation.state, operation.error = Operation.State.FAILED, str(error)
         span.failed(str(error))
@@ -149,8 +151,10 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
         _end(operation)
         raise
     else:
-        operation.state, operation.progress = Operation.State.DONE, 100
-        operation.step = kind.summary(operation.result)
+        operation.state, operation.result, operation.progress = outcome.state, outcome.result, 100
+        operation.step, operation.error = outcome.step, outcome.error
+        if outcome.error:
+            span.failed(outcome.error)
     _end(operation)
     logger.info("operation %s (%s) by %s: %s", operation.pk, operation, operation.who, operation.state)
     return operation

@@ -30,7 +30,6 @@ from brokers.operations.backup import (
     owner_of_backup,
     partial_fields,
     partial_warnings,
-    with_partial_notice,
 )
 from brokers.operations.base import LATER, WRITES_CLUSTER, Impossible, Job, LongKind, Params, Plan, Step
 from brokers.operations.parameters import TEXT, takes
@@ -61,6 +60,7 @@ class Verify(LongKind):
 
     name: ClassVar[str] = "verify"
     title = gettext_lazy("Verify")
+    can_be_partial = True
     access = WRITES_CLUSTER
     parameters = takes(backup=TEXT)
     done_to = "backup {backup}"
@@ -117,6 +117,9 @@ class Verify(LongKind):
         """Half a proof is none."""
         return {}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return partial_warnings(result.get("unavailable", ()))
+
     def summary(self, result: Mapping[str, Any]) -> str:
         text = (
             gettext("Proven: %(messages)s of %(queues)s and %(definitions)s came back exactly as they were.")
@@ -128,7 +131,7 @@ class Verify(LongKind):
             "queues": counted.queues(result["queues"]),
             "definitions": counted.definitions(result["definitions"]),
         }
-        return with_partial_notice(text, result)
+        return text
 
 
 VHOST: Final = "mqconsole-verify"

@@ -23,6 +23,7 @@ from brokers.adapters.base import ClusterError
 from brokers.models import Operation
 from brokers.operations import KINDS
 from brokers.operations.base import LATER, Job, LongKind, Step, percent
+from brokers.operations.verification import conclude
 from brokers.shared import leases, trace_context
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import joined
@@ -315,15 +316,18 @@ class _Run:
         return True
 
     def _finish(self, result: Mapping[str, Any]) -> None:
+        operation = self._operation
+        outcome = conclude(self._kind, operation.cluster.adapter(), operation.params, result)
         self._write(
-            state=State.DONE,
-            result=dict(result),
+            state=outcome.state,
+            result=outcome.result,
             progress=100,
-            step=self._kind.summary(result),
+            step=outcome.step,
+            error=outcome.error,
             finished=timezone.now(),
             release=True,
         )
-        self._said(State.DONE)
+        self._said(outcome.state)
 
     def _fail(self, why: str) -> None:
         try:

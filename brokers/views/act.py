@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
+from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
@@ -19,6 +20,7 @@ from brokers.live.query_cache import asked
 from brokers.models import Operation
 from brokers.operations import KINDS, runner, target_in_words
 from brokers.operations.base import Kind, LongKind, Plan
+from brokers.operations.risks import RISK_LABELS, types_of
 from brokers.shared.authorization import AccessDenied, Requirement
 from brokers.views.base import ClusterView
 from brokers.views.fields import LONGEST, whole
@@ -60,14 +62,17 @@ class ActView(ClusterView):
         """The operation's parameters, from the address and the fields that are called so. Raises ``ValueError``."""
         found: dict[str, Any] = dict(self.names)
         for name, schema in (self.kind.parameters or {}).items():
-            if name not in found:
+            if name not in found and name != "accept_risks":
                 text = form.get(name, "").strip()[:LONGEST]
                 found[name] = bool(text) if "boolean" in schema["type"] else text or None
         return found
 
     def plan(self, form: QueryDict) -> Plan:
         """What would happen. Raises ``ValueError`` and ``ClusterError``."""
-        return self.kind.plan(self.cluster, self.cluster.adapter(), self.params(form))
+        params = self.params(form)
+        if accepted := form.getlist("accept_risks"):
+            params["accept_risks"] = accepted
+        return self.kind.plan(self.cluster, self.cluster.adapter(), params)
 
     def heading(self, form: QueryDict) -> str:
         """``title`` with what it names."""
@@ -112,7 +117,9 @@ class ActView(ClusterView):
             rate = whole(form.get("rate", ""), _("the rate"), FASTEST) or None
             plan = self.plan(form)
             if trouble := plan.refusal or self._trouble(form, plan, reason):
-                return self.show(request, form, "" if plan.refusal else trouble, 409)
+                if plan.refusal:
+                    trouble = _("Accept the risks to proceed. Nothing was changed.") if plan.risks else ""
+                return self.show(request, form, trouble, 409)
             operation = runner.begin(
                 self.kind,
                 self.cluster,
@@ -146,7 +153,8 @@ class ActView(ClusterView):
 
     def _tell(self, request: HttpRequest, operation: Operation) -> HttpResponse:
         """How it went, or where that can be watched."""
-        if operation.state in Operation.OPEN or isinstance(KINDS[operation.kind], LongKind):
+        has_own_page = operation.state in Operation.OPEN or operation.state == Operation.State.PARTIAL
+        if has_own_page or isinstance(KINDS[operation.kind], LongKind):
             return self.lead("operation", self.cluster.slug, operation.pk)
         if operation.state != Operation.State.DONE:
             return self.show(request, request.POST, operation.error, 409)
@@ -176,6 +184,8 @@ class ActView(ClusterView):
         try:
             plan = self.plan(form)
             context |= {"plan": plan, "seen": seen_of(plan)}
+            if plan.risks:  # The dialog offers checkboxes instead of the refusal.
+                context |= {"plan": replace(plan, refusal=""), "risk_choices": _risk_choices(plan, form)}
         except AccessDenied as error:
             if not (looks(request) and self.in_dialog):
                 raise
@@ -190,6 +200,12 @@ class ActView(ClusterView):
         except (ValueError, ClusterError) as error:
             trouble = trouble or str(error)
         return self.dialog("act/_dialog.html", {**context, "trouble": trouble}, status)
+
+
+def _risk_choices(plan: Plan, form: QueryDict) -> list[tuple[str, str, bool]]:
+    """Return the value, the label and the state of the checkbox for each type of risk in ``plan``."""
+    accepted = form.getlist("accept_risks")
+    return [(name, RISK_LABELS[name], name in accepted) for name in types_of(plan.risks)]
 
 
 def looks(request: HttpRequest) -> bool:

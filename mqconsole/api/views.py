@@ -283,7 +283,9 @@ def _cluster(row: Cluster) -> dict[str, Any]:
 
 
 def _plan(found: dict[str, Any]) -> dict[str, Any]:
-    return {name: found.get(name) for name in ("lines", "warnings", "refusal")}
+    return {name: found.get(name) for name in ("lines", "warnings", "refusal")} | {
+        "risks": found.get("risks", [])
+    }
 
 
 def _operation(row: Operation) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from brokers.operations import runner
 from brokers.operations.verify import Verify
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
-from tests.operations import to_the_end
+from tests.operations import end_of
 
 pytestmark = pytest.mark.django_db
 
@@ -52,7 +52,7 @@ def test_only_queues_with_five_replicas_survive_the_loss_of_any_two_nodes(
         cluster.wait_for(lambda: cluster.queue("default")["leader"] is None, "the queue has no leader")
 
         row = Row.objects.get(slug="local")
-        backup = to_the_end(schedule.start(row, begin=False))
-        assert (backup.ending, backup.result["unavailable"]) == (Operation.PARTIAL, [["/", "default"]])
-        verification = to_the_end(runner.order(Verify(), row, {"backup": backup.result["name"]}))
-        assert (verification.ending, verification.result["messages"]) == (Operation.PARTIAL, 4)
+        backup = end_of(schedule.start(row, begin=False))
+        assert (backup.ending, backup.result["unavailable"]) == (Operation.State.PARTIAL, [["/", "default"]])
+        verification = end_of(runner.order(Verify(), row, {"backup": backup.result["name"]}))
+        assert (verification.ending, verification.result["messages"]) == (Operation.State.PARTIAL, 4)

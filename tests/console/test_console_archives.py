@@ -270,5 +270,8 @@ def test_recovery_without_a_base_for_one_queue_is_partial(
     operation = order(Recovery(), row, params)
     worker.work(operation.pk)
     operation.refresh_from_db()
-    assert (operation.ending, operation.result["unavailable"]) == (Operation.PARTIAL, [["/", "letters"]])
+    assert (operation.ending, operation.result["unavailable"]) == (
+        Operation.State.PARTIAL,
+        [["/", "letters"]],
+    )
     assert Backup.objects.get().partial

@@ -26,6 +26,7 @@ from brokers.operations.verify import Verify
 from monitoring.series.backups import figures
 from tests.console.fake import FakeCluster, queue
 from tests.console.fake_content import MESSAGE, FakeContent, finished
+from tests.operations import end_of
 
 BACKUPS = "/clusters/local/backups/"
 ORDERS = ("/", "orders")
@@ -52,7 +53,7 @@ def partial(leaderless: Cluster) -> Backup:
 
 
 def back_up(row: Cluster) -> Backup:
-    return Backup.objects.get(operation=finished(schedule.start(row, scheduled=True, begin=False)))
+    return Backup.objects.get(operation=end_of(schedule.start(row, scheduled=True, begin=False)))
 
 
 def manifest_of(backup: Backup) -> manifest.Manifest:
@@ -64,7 +65,8 @@ def test_available_queues_are_saved(partial: Backup) -> None:
     assert (stored.partial, stored.unavailable, stored.messages) == (True, [ORDERS], 20)
     operation = Operation.objects.get()
     assert (operation.result["partial"], operation.result["unavailable"]) == (True, [list(ORDERS)])
-    assert operation.step.startswith(NOTICE)
+    assert operation.problems == [NOTICE]
+    assert operation.step.endswith(NOTICE)
 
 
 def test_plan_warns_about_a_queue_without_a_leader(leaderless: Cluster) -> None:
@@ -93,8 +95,8 @@ def test_commands_report_that_it_is_partial(leaderless: Cluster, capsys: pytest.
 def test_restore_and_verify_name_the_missing_queues(partial: Backup, row: Cluster) -> None:
     for kind in (Restore(), Verify()):
         assert NOTICE in kind.plan(row, row.adapter(), {"backup": partial.name}).warnings
-    everything = finished(runner.order(Restore(), row, {"backup": partial.name}))
-    assert (everything.ending, everything.result["written"]) == (Operation.PARTIAL, 20)
+    everything = end_of(runner.order(Restore(), row, {"backup": partial.name}))
+    assert (everything.ending, everything.result["written"]) == (Operation.State.PARTIAL, 20)
     one_queue = finished(runner.order(Restore(), row, {"backup": partial.name, "queues": [["/", "hello"]]}))
     assert one_queue.ending == Operation.State.DONE
 

@@ -51,7 +51,7 @@ from brokers.adapters.rabbitmq.messages import RabbitMQMessages
 from brokers.adapters.rabbitmq.model import Row
 from brokers.adapters.rabbitmq.nodes import RabbitMQNodes
 from brokers.adapters.rabbitmq.refusals import NEWEST, REFUSALS, TRANSFER, of_type, refusals_of
-from brokers.adapters.rabbitmq.releases import TELLS_PROGRESS, version_of
+from brokers.adapters.rabbitmq.releases import NEWEST_TESTED, TELLS_PROGRESS, version_of
 from brokers.adapters.rabbitmq.replay import Replaying
 from brokers.adapters.rabbitmq.retained import RabbitMQRetained
 from brokers.adapters.rabbitmq.rows import (
@@ -128,6 +128,20 @@ class RabbitMQCluster(Cluster):
     def refusals_of(self, queue: Queue) -> Mapping[Capability, str]:
         more = of_type(queue.type, self._release or NEWEST, commands=self._runs_commands)
         return {**self.refusals, **more}
+
+    def release_warnings(self) -> tuple[str, ...]:
+        if not self._release:
+            try:
+                self._learn(self._management.get("overview", columns="rabbitmq_version"), shovels=True)
+            except ClusterError as error:
+                return (_("The RabbitMQ version could not be read: %s") % error,)
+        if version_of(self._release)[:2] <= NEWEST_TESTED:
+            return ()
+        text = _(
+            "This cluster runs RabbitMQ %(release)s, but the console was tested only up to %(tested)s. "
+            "Try the operation on a test cluster first."
+        )
+        return (text % {"release": self._release, "tested": ".".join(map(str, NEWEST_TESTED))},)
 
     def snapshot(self) -> Change:
         return self._news(Known())

@@ -7,10 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from brokers.adapters.base import Queue
+from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of
 from brokers.adapters.rabbitmq.definitions import MIRRORING
 from brokers.adapters.rabbitmq.model import Row, build, by_vhost, table
-from brokers.adapters.rabbitmq.releases import LIMITS_DELIVERIES, version_of
-from brokers.adapters.topology import Candidate, InForce, Policy, Setting
+from brokers.adapters.rabbitmq.releases import LIMITS_DELIVERIES, TWO_TIER_PRIORITIES, version_of
+from brokers.adapters.topology import Candidate, InForce, Overflow, Policy, Setting
 from brokers.engine.core.model.policies import Policy as Modelled
 from brokers.engine.core.model.policies import effective, effective_policy, kinds_of, merged
 from brokers.engine.core.model.setting_sources import Candidate as Covering
@@ -73,6 +75,25 @@ def set_by(policies: Iterable[Policy], name: str, type_: str) -> dict[str, objec
             modelled = Modelled(one.name, one.pattern or ".*", one.apply_to, one.priority, one.definition)
             found[one.operator].append(modelled)
     return merged(*(effective(some, name, *kinds_of(type_)) for some in found))
+
+
+def behavior_in(version: str, queue: Queue, policies: Iterable[Policy]) -> QueueBehavior:
+    """Return the behavior of ``queue`` in a RabbitMQ release, given the policies of all virtual hosts."""
+    definition = set_by(
+        [policy for policy in policies if policy.vhost == queue.vhost], queue.name, queue.type
+    )
+    behavior = behavior_of(queue, definition)
+    settings, release = behavior.settings, version_of(version)
+    if queue.type != "quorum":
+        return replace(behavior, settings=replace(settings, delivery_limit=None))
+    if release < LIMITS_DELIVERIES and not behavior.has_explicit_delivery_limit:
+        settings = replace(settings, delivery_limit=None)
+    # Quorum queues do not support this overflow mode and fall back to the default.
+    if settings.overflow is Overflow.REJECT_PUBLISH_DLX:
+        settings = replace(settings, overflow=Overflow.DROP_HEAD)
+    return replace(
+        behavior, settings=settings, priorities=Priorities(is_two_tier=release >= TWO_TIER_PRIORITIES)
+    )
 
 
 def _fits(definition: Iterable[str], type_: str) -> bool:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+NEWEST_TESTED: Final = (4, 2)
+"""The newest release series that the test suite runs against."""
+TWO_TIER_PRIORITIES: Final = (4, 0)
+"""From this release on, quorum queues deliver messages with a high priority ahead of the others."""
 RESTARTS_STREAMS: Final = (3, 12)
 """From here on a stream can be restarted with another leader."""
 CHANGES_REPLICAS: Final = (3, 13)

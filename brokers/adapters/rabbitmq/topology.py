@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 from uuid import uuid4
 
-from brokers.adapters.base import NotFound, QueueKey, Refused
+from brokers.adapters.base import NotFound, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL, Listing, Query, listed, select
+from brokers.adapters.queue_behavior import QueueBehavior
 from brokers.adapters.rabbitmq.definitions import EMBEDDED
 from brokers.adapters.rabbitmq.management import DOTS, Management, understood
 from brokers.adapters.rabbitmq.model import Row, build, table
-from brokers.adapters.rabbitmq.policies import by_operator_policy, in_force, policy_of
+from brokers.adapters.rabbitmq.policies import behavior_in, by_operator_policy, in_force, policy_of
 from brokers.adapters.rabbitmq.route import route
 from brokers.adapters.topology import Arguments, Binding, Exchange, InForce, Kind, Policy, Routed, Topology
 from brokers.engine.core.model.arguments import canonical
@@ -142,6 +143,18 @@ class RabbitMQTopology(Topology):
         version = str(self._api.get("overview").get("rabbitmq_version", ""))
         policies = self._api.get("policies", queue[0])
         return in_force(row, policies, self._api.get("operator-policies", queue[0]), version)
+
+    @understood()
+    def behaviors(
+        self, queues: Sequence[Queue], extra: Sequence[Policy] = ()
+    ) -> dict[QueueKey, QueueBehavior]:
+        version = str(self._api.get("overview", columns="rabbitmq_version").get("rabbitmq_version", ""))
+        policies = [
+            *(policy_of(row) for row in self._api.get("policies")),
+            *(policy_of(row, operator=True) for row in self._api.get("operator-policies")),
+            *extra,
+        ]
+        return {queue.key: behavior_in(version, queue, policies) for queue in queues}
 
     def route(
         self, vhost: str, exchange: str, routing_key: str, headers: Mapping[str, object] | None = None

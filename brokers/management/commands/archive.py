@@ -121,7 +121,7 @@ class Command(ClusterCommand):
         """Take the moment out, prove that as a backup, and let go of it."""
         taken = self._recover(cluster, options)
         carry_out(taken, self)
-        if taken.state != Operation.State.DONE:
+        if taken.state not in (Operation.State.DONE, Operation.State.PARTIAL):
             report(self, taken, options["json"])
         backup = Backup.objects.get(pk=taken.result["backup"])
         try:

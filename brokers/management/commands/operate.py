@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.management.common import ClusterCommand, finish
+from brokers.management.common import ClusterCommand, finish, format_plan
 from brokers.models import Cluster
 from brokers.operations import KINDS, runner
 from brokers.operations.parameters import read
@@ -16,7 +16,7 @@ from brokers.operations.parameters import read
 
 class Command(ClusterCommand):
     """Run one of the console's operations, without asking for confirmation. Exits with status 1 if the
-    operation is rejected or fails.
+    operation is rejected or fails, and with status 3 if it is only partially completed.
     """
 
     help = __doc__
@@ -52,7 +52,7 @@ class Command(ClusterCommand):
             )
         if options["dry_run"]:
             plan = kind.plan(cluster, cluster.adapter(), params)
-            self.stdout.write("\n".join((*plan.lines, *plan.warnings)) or plan.refusal)
+            self.stdout.write(format_plan(plan))
             return
         operation = runner.order(kind, cluster, params, reason=options["reason"])
         finish(self, operation, options["json"])

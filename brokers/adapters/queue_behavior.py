@@ -1,0 +1,85 @@
+"""How a queue treats the messages that it receives, given its type, its arguments and the policies in effect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from brokers.adapters.base import Queue
+from brokers.engine.control.definition_rows import Policy
+from brokers.engine.core.model import policies as model
+from brokers.engine.core.model.queue_settings import UNLIMITED, QueueSettings, settings
+
+MAX_NORMAL_PRIORITY: Final = 4
+"""RabbitMQ 4 quorum queues treat higher priorities as "high" (rabbitmq.com/docs/quorum-queues#priorities)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Priorities:
+    """The way a queue maps the ``priority`` property to delivery order. The default is FIFO."""
+
+    max_priority: int = 0
+    """The queue's ``x-max-priority``."""
+    is_two_tier: bool = False
+    """True for a quorum queue of RabbitMQ 4, which has the levels "normal" and "high"."""
+
+    def level_of(self, priority: int | None) -> int:
+        """Return the internal level of a message. The queue preserves order only within one level."""
+        if self.is_two_tier:
+            return int((priority or 0) > MAX_NORMAL_PRIORITY)
+        return min(priority or 0, self.max_priority)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueBehavior:
+    """The effective settings of a queue. Times are in milliseconds."""
+
+    settings: QueueSettings
+    priorities: Priorities = Priorities()
+    has_explicit_delivery_limit: bool = False
+    """False if the delivery limit is the broker's default."""
+
+    @property
+    def ttl(self) -> int | None:
+        """The age at which the queue removes a message: its message TTL, or the max age of a stream."""
+        if not self.settings.stream:
+            return self.settings.ttl
+        return None if self.settings.retention == UNLIMITED else self.settings.retention
+
+    @property
+    def is_bounded(self) -> bool:
+        """True if the queue limits the number or the total size of its messages."""
+        return self.settings.retention_bytes != UNLIMITED if self.settings.stream else self.settings.bounded
+
+
+def behavior_of(queue: Queue, definition: Mapping[str, object]) -> QueueBehavior:
+    """Return the behavior of ``queue`` on the embedded cluster under the merged policy ``definition``."""
+    max_priority = queue.arguments.get("x-max-priority")
+    return QueueBehavior(
+        settings(queue.arguments, queue.type, definition),
+        Priorities(max_priority if isinstance(max_priority, int) else 0),
+        "x-delivery-limit" in queue.arguments or "delivery-limit" in definition,
+    )
+
+
+def merged_definition(queue: Queue, policies: Sequence[Policy]) -> Mapping[str, object]:
+    """Return the merged definitions of the policy and the operator policy that apply to ``queue``."""
+    regular, operator = (
+        model.effective(
+            [
+                as_model(policy)
+                for policy in policies
+                if (policy.vhost, policy.operator) == (queue.vhost, flag)
+            ],
+            queue.name,
+            *queue.policy_kinds,
+        )
+        for flag in (False, True)
+    )
+    return model.merged(regular, operator)
+
+
+def as_model(policy: Policy) -> model.Policy:
+    """Convert a policy to the engine's type, which matches queue names."""
+    return model.Policy(policy.name, policy.pattern, policy.apply_to, policy.priority, policy.definition)

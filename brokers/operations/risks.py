@@ -1,0 +1,50 @@
+"""Ways in which an operation could damage messages. The framework refuses a plan until its risks are accepted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from brokers.operations.parameters import Schema, optional
+from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import gettext_noop, joined
+
+RiskType = Literal["loss", "reordering", "alteration"]
+
+RISK_LABELS: Final[Mapping[RiskType, str]] = {
+    "loss": gettext_noop("I accept that messages can be lost"),
+    "reordering": gettext_noop("I accept that messages can be reordered"),
+    "alteration": gettext_noop("I accept that messages can be altered"),
+}
+"""The labels of the checkboxes in a dialog."""
+ACCEPT_RISKS: Final[Schema] = optional({"type": "array", "items": {"enum": list(RISK_LABELS)}}, [])
+"""The schema of the parameter ``accept_risks``."""
+MAX_RISKS_IN_REFUSAL: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Risk:
+    """One way in which messages could be damaged. ``text`` names the queue, the cause and the remedy."""
+
+    type: RiskType
+    text: str
+
+
+def types_of(risks: Iterable[Risk]) -> list[RiskType]:
+    """Return the distinct types of ``risks``, the most severe first."""
+    present = {risk.type for risk in risks}
+    return [risk_type for risk_type in RISK_LABELS if risk_type in present]
+
+
+def risk_refusal(risks: Iterable[Risk], params: Mapping[str, Any]) -> str:
+    """Return the reason to refuse the ``risks`` that ``params["accept_risks"]`` does not cover, or ``""``."""
+    accepted = params.get("accept_risks") or ()
+    unaccepted = [risk for risk in risks if risk.type not in accepted]
+    if not unaccepted:
+        return ""
+    sentences = [risk.text for risk in unaccepted[:MAX_RISKS_IN_REFUSAL]]
+    if len(unaccepted) > MAX_RISKS_IN_REFUSAL:
+        sentences.append(_("More risks are listed in the plan: %d.") % (len(unaccepted) - len(sentences)))
+    advice = _("To proceed anyway, accept the risk (accept_risks: %s).") % ", ".join(types_of(unaccepted))
+    return joined(" ", (*sentences, advice))

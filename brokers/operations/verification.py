@@ -1,0 +1,66 @@
+"""Decides how an operation ends, after reading its outcome back from the cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from brokers.adapters.base import Cluster, ClusterError
+from brokers.models import Operation
+from brokers.operations.base import LATER, Kind, Params
+from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import joined
+
+RETRY_TIMEOUT_S: Final = 10.0
+"""Time for which a read-back is repeated while the cluster is unavailable."""
+POLL_INTERVAL_S: Final = 0.25
+MAX_PROBLEMS_IN_SUMMARY: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The final values of the fields of ``Operation`` with the same names."""
+
+    state: Operation.State
+    result: dict[str, Any]
+    step: str = ""
+    error: str = ""
+
+
+def conclude(kind: Kind, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Outcome:
+    """Verify the ``result`` of a finished run. This is the only way for an operation to reach the state ``DONE``.
+
+    All discrepancies are stored in ``result["problems"]``. They make the operation partial if its type allows
+    that, and failed otherwise.
+    """
+    problems = _read_back(kind, cluster, params, result)
+    if not problems:
+        return Outcome(Operation.State.DONE, dict(result), kind.summary(result))
+    stored = {**result, "problems": problems}
+    if kind.can_be_partial:
+        summary = joined(" ", (_("Partially completed."), kind.summary(result), *_abridge(problems)))
+        return Outcome(Operation.State.PARTIAL, stored, summary)
+    return Outcome(Operation.State.FAILED, stored, error=joined(" ", _abridge(problems)))
+
+
+def _read_back(kind: Kind, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> list[str]:
+    started = time.monotonic()
+    while True:
+        try:
+            problems, timeout = list(kind.verify_result(cluster, params, result)), kind.settle_timeout_s
+        except ClusterError as error:
+            problems = [
+                _("The result could not be verified (%s). Check the cluster before retrying.") % error
+            ]
+            timeout = RETRY_TIMEOUT_S if isinstance(error, LATER) else 0.0
+        if not problems or time.monotonic() - started >= timeout:
+            return problems
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _abridge(problems: list[str]) -> list[str]:
+    if len(problems) <= MAX_PROBLEMS_IN_SUMMARY:
+        return problems
+    return [*problems[:MAX_PROBLEMS_IN_SUMMARY], _("Problems in total: %s.") % f"{len(problems):,}"]
