@@ -194,7 +194,9 @@ class PreviewRuleView(ClusterView):
         if not form.is_valid():
             return render(request, "rules/_preview.html", {"form": form})
         found = preview(self.cluster, form.filled())
-        return render(request, "rules/_preview.html", {"form": form, "preview": found})
+        return render(
+            request, "rules/_preview.html", {"cluster": self.cluster, "form": form, "preview": found}
+        )
 
 
 def find_rule(cluster: Cluster, slug: str) -> Rule:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +15,8 @@ from monitoring.views import rules_fields
 from monitoring.views.rules_form import RuleForm
 from mqconsole.audit.models import Event
 from tests.console.alerts import node_down, own_rule, rule
+from tests.console.fake import queue
+from tests.console.series import Collecting
 
 HERE = "/clusters/local/alerts/rules/"
 FORM = {
@@ -215,3 +218,18 @@ def test_the_admin_site_shows_and_changes_nothing(admin: Client, row: Cluster) -
     text = admin.get(f"/admin/monitoring/alert/{found.pk}/change/").content.decode()
     assert "node2 is down." in text
     assert 'name="_save"' not in text
+
+
+@pytest.mark.parametrize("series", ["queue:ready", "cluster:answers"])
+def test_the_preview_lists_when_the_rule_would_have_fired(admin: Client, row: Cluster, series: str) -> None:
+    now = int(time.time())
+    collector = Collecting(row)
+    collector.run(
+        now - 1800, now, lambda at: (queue("hello", ready=20_000 if at < now - 600 else 0),), every=10
+    )
+    collector.keep_up(now)
+    threshold = "10000" if series == "queue:ready" else "-1"
+    form = {**FORM, "series": series, "scope": "*", "threshold": threshold}
+    text = admin.post(f"{HERE}preview/", form).content.decode()
+    assert "it would have fired once" in text
+    assert f'<span class="log-text">{"hello" if series == "queue:ready" else row.name}</span>' in text

@@ -6,7 +6,7 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.topology import Binding, Exchange, Policy
+from brokers.adapters.topology import Binding, DeadLetterRoute, Exchange, Policy, Reached, Routed, RoutingStep
 from brokers.models import Operation
 from tests.console.fake import FakeCluster, queue
 
@@ -136,3 +136,22 @@ def test_viewers_see_no_acts(viewer: Client, shop: FakeCluster) -> None:
     assert "Declare exchange" not in _page(viewer, "exchanges")
     assert "New policy" not in _page(viewer, "policies")
     assert "Bind…" not in _page(viewer, "exchange", "/", "shop")
+
+
+def test_the_route_test_describes_every_step_and_dead_letter_problem(
+    viewer: Client, shop: FakeCluster
+) -> None:
+    path = (
+        RoutingStep("shop", "exchange", "fallback", "alternate"),
+        RoutingStep("fallback", "exchange", "later", "delay"),
+        RoutingStep("later", "queue", "orders", "binding", "order.#"),
+        RoutingStep("", "queue", "orders", "name"),
+    )
+    reached = (Reached("orders", path),)
+    problems = ("", "no-exchange", "unroutable", "cycle")
+    dead_letters = tuple(
+        DeadLetterRoute("orders", f"dlx-{problem}", "key", reached, problem) for problem in problems
+    )
+    shop.topology().routes["/", "shop", "odd"] = Routed(reached, path, ("dead-end",), dead_letters)
+    html = _page(viewer, "route", query="?exchange=shop&key=odd")
+    assert all(name in html for name in ("fallback", "dead-end", "dlx-no-exchange", "dlx-unroutable"))
