@@ -1,8 +1,8 @@
 """A pytest plugin that fails every test in which one of the project's templates uses an undefined variable.
 
-Django renders such a variable as an empty string, so a typo or a missing context entry goes unnoticed. A template may
-still ask whether an optional variable or dictionary key exists, with ``{% if name %}`` or ``name|default:...``. A
-missing attribute of an object is an error even there. Fields that a request omits are never an error.
+Django renders such a variable as an empty string, so a typo or a missing context entry goes unnoticed. A template
+may still ask whether an optional variable or dictionary key exists, with ``{% if name %}`` or ``name|default:...``.
+A missing attribute of an object is an error even there. Fields that a request omits are never an error.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ def main() -> None:
         home = options.home or Path(stack.enter_context(tempfile.TemporaryDirectory())) / "home"
         began = time.monotonic()
         cluster = stack.enter_context(Cluster(home)).start()
-        console = Console(cluster)
+        console = Console(cluster, "mqconsole.settings")
         if (home / "console.sqlite3").exists():
             console.manage("migrate", "--no-input", "--verbosity", "0")
         else:

@@ -23,6 +23,7 @@ from brokers.supervisor.child import PROJECT_ROOT, end_with_parent
 from tests.cluster.harness import Cluster, free_port
 from tests.missing import skip_loudly
 from tests.patience import PATIENCE, ReadinessTimeout
+from tests.strict_templates import MARKER
 
 CHROMIUM: Final = next(
     filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "chromium-browser"))), None
@@ -120,8 +121,9 @@ def _chromium_is_installed() -> None:
 class Console:
     """Daphne in a process of its own, on a cluster of the harness."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, server_settings: str = "tests.browser.settings") -> None:
         self.cluster = cluster
+        self._server_settings = server_settings
         self.port = free_port()
         self.url = f"http://localhost:{self.port}"
         self._env = {
@@ -216,7 +218,7 @@ class Console:
                     "mqconsole.asgi:application",
                 ],
                 cwd=PROJECT_ROOT,
-                env=self._env,
+                env={**self._env, "DJANGO_SETTINGS_MODULE": self._server_settings},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -290,10 +292,13 @@ def console(_stack: Console) -> Iterator[Console]:
     _stack.calm()
     if not _stack.running:
         _stack.start()
+    earlier_output = len(_stack.log.read_text())
     yield _stack
+    output = _stack.log.read_text()
     # Shown with a test that failed.
-    print(_stack.log.read_text()[-4000:])
+    print(output[-4000:])
     print(cluster.log_tails(20))
+    assert [line for line in output[earlier_output:].splitlines() if line.startswith(MARKER)] == []
 
 
 @pytest.fixture(scope="package")
