@@ -241,11 +241,13 @@ components:
         subject_kind: {$ref: "#/components/schemas/SubjectKind"}
         subject: {type: string, description: "A node's or queue's name; empty for the cluster itself."}
         text: {type: string}
-        value: {type: [number, "null"]}
+        value: {type: [number, "null"], description: "The current value, or null if it is unknown."}
+        fired_value: {type: [number, "null"], description: The value when the alert fired.}
         labels: {type: object}
         cause: {type: [integer, "null"], description: The alert that explains this one.}
         silenced: {type: boolean}
         flapping: {type: boolean}
+        since: {type: string, format: date-time, description: "When the problem started; for a rate rule, before `began`."}
         began: {type: string, format: date-time}
         fired: {type: [string, "null"], format: date-time}
         acknowledged: {type: [string, "null"], format: date-time}

@@ -26,6 +26,7 @@ from monitoring.alerting import figures, writing
 from monitoring.alerting.period import period
 from monitoring.models import Alert, AlertChange, Rule
 from monitoring.notify import outbox
+from monitoring.rules.condition import onset_of
 from monitoring.rules.evaluate import Finding, Open, Seen, evaluate
 from monitoring.series import store
 from monitoring.series.buckets import Points
@@ -36,6 +37,9 @@ ASLEEP: Final = timedelta(seconds=60)
 """After such a pause in which nobody evaluated, nothing ran here."""
 STEPS: Final = 60
 """Points of a window that is looked back on, and looks at a rule that looks back in its window."""
+ONSET_WINDOWS: Final = 30
+"""How far back the start of a change is looked for, in windows of the rule."""
+ONSET_POINTS_PER_WINDOW: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,7 @@ def run(by: str, now: datetime | None = None, *, own_look: bool = False) -> Eval
             changes += written.changes
             waits += written.waits
         outbox.enqueue(written for written in changes if written.alert.told)
+        outbox.enqueue_missed()
         mark.at = now
         mark.save(update_fields=["at"])
         heartbeats.beat(by, now)
@@ -97,9 +102,30 @@ def _findings(cluster: Cluster, rules: Iterable[Rule], seen: Seen, every: float)
                 opened.get(rule.pk, Open()),
                 lambda one, names: _window(cluster, one, names, seen.at),
             )
+            if rule.kind == Rule.Kind.RATE:
+                found[rule.pk] = _with_onsets(
+                    cluster, rule, found[rule.pk], opened.get(rule.pk, Open()), seen.at
+                )
         except (ValueError, ArithmeticError, KeyError):
             logger.exception("the rule %s could not be evaluated for %s", rule, cluster)
     return found
+
+
+def _with_onsets(
+    cluster: Cluster, rule: Rule, findings: list[Finding], opened: Open, at: float
+) -> list[Finding]:
+    """Add the onset to the findings that will create an alert."""
+    names = {finding.subject for finding in findings if finding.holds} - {*opened.firing, *opened.pending}
+    if not names:
+        return findings
+    start, step = at - ONSET_WINDOWS * rule.window, max(1.0, rule.window / ONSET_POINTS_PER_WINDOW)
+    series = store.window(cluster.pk, rule.subject_kind, [rule.metric], start, at + step, step, names=names)
+    onsets = {
+        name: onset_of(rule, points[rule.metric], at)
+        for name, points in series.items()
+        if rule.metric in points
+    }
+    return [finding._replace(onset=onsets.get(finding.subject)) for finding in findings]
 
 
 def _open(cluster: Cluster) -> dict[int, Open]:

@@ -20,7 +20,8 @@ def sentence(rule: Rule, subject: str, value: float | None, backlog: Backlog | N
     if backlog is not None:
         return _("{subject}: {why}.").format(subject=subject, why=_why(backlog))
     default = DEFAULTS.get(rule.slug) if rule.builtin else None
-    if default is not None and default.rule.kind == rule.kind and default.rule.metric == rule.metric:
+    is_default = default is not None and default.rule.kind == rule.kind and default.rule.metric == rule.metric
+    if default is not None and is_default and (value is not None or "{value}" not in default.said):
         return _(default.said).format(subject=subject, value=told_value(rule, value))
     name = _(rule.name) if rule.builtin else rule.name
     where = f"{subject}: {name}" if subject else str(name)
@@ -33,7 +34,9 @@ def sentence(rule: Rule, subject: str, value: float | None, backlog: Backlog | N
 
 def _why(backlog: Backlog) -> str:
     """Why a queue grows, and what comes of it."""
-    parts = [_("{came}/s in, {taken}/s out").format(came=rate(backlog["came"]), taken=rate(backlog["taken"]))]
+    parts = [
+        _("{came}/s in, {taken}/s out").format(came=_rate(backlog["came"]), taken=_rate(backlog["taken"]))
+    ]
     if (consumers := backlog.get("consumers")) is not None:
         some = ngettext("one consumer", "{count} consumers", consumers).format(count=number(consumers))
         parts.append(some if consumers else _("no consumer"))
@@ -53,6 +56,11 @@ def _why(backlog: Backlog) -> str:
             count=number(backlog["ready"])
         )
     return f"{', '.join(parts)}; {end}"
+
+
+def _rate(value: float) -> str:
+    """Keep two significant digits of a low rate: a rule can fire at 0.02/s, which ``rate`` rounds to 0."""
+    return f"{value:.2g}" if 0.001 <= value < 1 else rate(value)
 
 
 def stored(rule: Rule, subject: str, value: float | None, backlog: Backlog | None = None) -> str:

@@ -19,7 +19,9 @@ from monitoring.rules.grouping import GRACE, Member, causes
 from monitoring.rules.states import FLAP_SPAN, Course, State, due, step
 
 REFRESH: Final = timedelta(seconds=15)
-"""How often the value of an alert that otherwise stays as it is is written anew; of one with a cause it is not."""
+"""How often the value of an otherwise unchanged alert is updated."""
+MAX_EFFECT_REFRESHES: Final = 200
+"""Alerts with a cause whose value is updated in one evaluation, stalest first. One cause can have thousands."""
 CHUNK: Final = 500
 """Rows a statement."""
 MOST: Final = 1000
@@ -52,6 +54,7 @@ class AlertRound:
         self._dirty: dict[int, dict[str, Any]] = defaultdict(dict)
         self._dropped: list[int] = []
         self._fired: set[int] = set()
+        self._stale_effects: list[tuple[Alert, Rule, Finding]] = []
 
     def write(self, found: Mapping[int, list[Finding]]) -> None:
         """Bring the alerts to where ``found`` (rule -> findings) has them.
@@ -67,6 +70,9 @@ class AlertRound:
             rule = self._rules.get(pk)
             if rule is None or rule.cluster_id not in (None, self._cluster.pk):
                 self._end(alert, "its rule does not look at it any more")
+        stale = [entry for entry in self._stale_effects if entry[0].resolved is None]
+        for entry in sorted(stale, key=lambda entry: entry[0].changed)[:MAX_EFFECT_REFRESHES]:
+            self._set_value(*entry)
         self._explain()
         self._tell()
         self._save()
@@ -94,7 +100,10 @@ class AlertRound:
             return
         if alert is None:
             alert = self._begin(rule, finding)
-        self._note_value(alert, rule, finding)
+        fires = after.loud and (before is None or not before.loud)
+        self._note_value(
+            alert, rule, finding, is_urgent=fires or (after != before and alert.cause_id is None)
+        )
         if after != before:
             self._follow(alert, before, after)
         if (at := due(after, rule)) is not None:
@@ -112,20 +121,33 @@ class AlertRound:
             text=wording.stored(rule, finding.subject, finding.value, finding.backlog),
             backlog=finding.backlog,
             began=self._now,
+            onset=_moment(finding.onset),
             changed=self._now,
         )
         self._new.append(alert)
         self._open[rule.pk, finding.subject] = alert
         return alert
 
-    def _note_value(self, alert: Alert, rule: Rule, finding: Finding) -> None:
-        """The latest value, not more often than it is worth; how bad it is, at once."""
+    def _note_value(self, alert: Alert, rule: Rule, finding: Finding, *, is_urgent: bool) -> None:
+        """Update the severity at once, and the value if ``is_urgent`` or after ``REFRESH``."""
         if alert.severity != rule.severity or alert.labels != rule.labels:
             self._set(alert, severity=rule.severity, labels=rule.labels)
-        old = alert.cause_id is None and abs(self._now - alert.changed) >= REFRESH
-        if finding.holds and finding.value != alert.value and old:
-            text = wording.stored(rule, finding.subject, finding.value, finding.backlog)
-            self._set(alert, value=finding.value, text=text, backlog=finding.backlog)
+        if (finding.value, finding.backlog) == (alert.value, alert.backlog) and not is_urgent:
+            return
+        is_stale = abs(self._now - alert.changed) >= REFRESH
+        if is_urgent or (is_stale and alert.cause_id is None):
+            self._set_value(alert, rule, finding)
+        elif is_stale:
+            self._stale_effects.append((alert, rule, finding))
+
+    def _set_value(self, alert: Alert, rule: Rule, finding: Finding) -> None:
+        text = wording.stored(rule, finding.subject, finding.value, finding.backlog)
+        self._set_changed(alert, value=finding.value, text=text, backlog=finding.backlog)
+
+    def _set_changed(self, alert: Alert, **fields: Any) -> None:
+        """Set only the fields that differ, so that ``_alike`` can still update many alerts in one statement."""
+        if changed := {name: value for name, value in fields.items() if getattr(alert, name) != value}:
+            self._set(alert, **changed)
 
     def _follow(self, alert: Alert, before: Course | None, after: Course) -> None:
         moved = before is None or before.state != after.state
@@ -133,7 +155,7 @@ class AlertRound:
             self._set(alert, began=_moment(after.began))
         if moved and after.state == "firing":
             self._fired.add(id(alert))
-            self._set(alert, fired=self._now)
+            self._set(alert, fired=self._now, fired_value=alert.value)
         self._set(
             alert,
             state=Alert.State(after.state),
@@ -149,6 +171,10 @@ class AlertRound:
             self._dropped.append(alert.pk)
             return
         self._set(alert, state=Alert.State.RESOLVED, resolved=self._now)
+        # The history describes the problem, not the normal value that ended it.
+        self._set_changed(
+            alert, text=wording.stored(alert.rule, alert.subject, alert.fired_value), backlog=None
+        )
         text = f"Over: {alert.text}" if not why else f"Over, {why}: {alert.text}"
         self._change(alert, text)
         self._past.append(alert)

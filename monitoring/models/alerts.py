@@ -137,6 +137,7 @@ class Alert(models.Model):
     severity = models.CharField(max_length=10, choices=Severity.choices)
     labels = models.JSONField(default=dict)
     value = models.FloatField(null=True, help_text="What the rule last measured.")
+    fired_value = models.FloatField(null=True, help_text="The value when the alert fired.")
     text = models.TextField(help_text="What is wrong, in a sentence, with the value.")
     backlog = models.JSONField(
         null=True,
@@ -157,6 +158,7 @@ class Alert(models.Model):
     )
     flapping = models.BooleanField(default=False)
     began = models.DateTimeField(default=timezone.now, help_text="When the condition first held.")
+    onset = models.DateTimeField(null=True, help_text="For a rate rule, when the metric began to change.")
     fired = models.DateTimeField(null=True)
     acknowledged = models.DateTimeField(null=True)
     acknowledged_by = models.ForeignKey(
@@ -182,6 +184,11 @@ class Alert(models.Model):
 
     def __str__(self) -> str:
         return self.text
+
+    @property
+    def since(self) -> datetime:
+        """When the problem started. The alert fires later, after the rule's window and duration."""
+        return min(self.onset, self.began) if self.onset else self.began
 
 
 class AlertChange(models.Model):

@@ -131,12 +131,15 @@ def _entry(one: Payload) -> dict[str, Any]:
     if not alert:
         return {**entry, "facts": [(_("At"), _moment(one["at"]))], "notes": []}
     subject = alert["subject"]
+    has_changed = alert.get("fired_value") != alert.get("value")
     facts = [
         (_("Cluster"), alert["cluster"]["name"]),
         (_("Subject"), subject["name"] if subject["name"] else alert["cluster"]["name"]),
         (_("Rule"), alert["rule"]["name"]),
         (_("Severity"), Severity(alert["severity"]).label),
-        (_("Since"), _moment(alert["fired"] or alert["began"])),
+        # Payloads written by an earlier release lack these two keys.
+        (_("Value when fired"), alert.get("fired_value_text") if has_changed else None),
+        (_("Since"), _moment(alert.get("since") or alert["fired"] or alert["began"])),
         (_("Until"), _moment(alert["resolved"])),
     ]
     notes = []

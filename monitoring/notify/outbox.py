@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
+import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Final
 
 from celery import current_app
 from django.db import transaction
+from django.db.models import Exists, OuterRef
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
@@ -47,6 +49,55 @@ def enqueue(changes: Iterable[AlertChange]) -> int:
     if count:
         transaction.on_commit(wake_sender)
     return count
+
+
+def enqueue_missed() -> int:
+    """Notify channels of firing alerts that they have not received. Return the number of notifications created.
+
+    This covers every way in which a route can start to match after an alert fired: a new or edited route, an
+    enabled channel, a changed severity or label, or a silence that ended. Call it in the evaluation's transaction,
+    so that no alert is resolved concurrently.
+    """
+    routes = [route for route in usable_routes() if not route.after]
+    firing = AlertChange.objects.filter(
+        state=Alert.State.FIRING,
+        notified=True,
+        alert__state=Alert.State.FIRING,
+        alert__silenced=False,
+        alert__cause__isnull=True,
+    ).select_related("alert__rule", "alert__cluster")
+    count = 0
+    for channel_id in dict.fromkeys(route.channel_id for route in routes):
+        channel_routes = [route for route in routes if route.channel_id == channel_id]
+        received = Notification.objects.filter(alert=OuterRef("alert"), channel_id=channel_id)
+        missed = firing.filter(~Exists(received.exclude(state=State.DROPPED))).order_by("pk")
+        for change in {change.alert_id: change for change in missed}.values():
+            if routing.at_once(channel_routes, change.alert.severity, payload.labels_of(change.alert)):
+                _enqueue_late(change, channel_id)
+                count += 1
+    if count:
+        transaction.on_commit(wake_sender)
+    return count
+
+
+def _enqueue_late(change: AlertChange, channel_id: int) -> None:
+    # Disabling a channel drops its waiting notifications, and the unique constraint allows no second row. The
+    # row is reused with a new key, because the content has changed.
+    now = timezone.now()
+    Notification.objects.update_or_create(
+        change=change,
+        channel_id=channel_id,
+        escalated=False,
+        defaults={
+            "alert": change.alert,
+            "payload": payload.of_change(change, is_late=True),
+            "state": State.WAITING,
+            "key": uuid.uuid4(),
+            "batch": None,
+            "attempts": 0,
+            **dict.fromkeys(("created", "begun", "due"), now),
+        },
+    )
 
 
 def usable_routes() -> list[Route]:

@@ -10,8 +10,10 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.urls import reverse
+from django.utils.translation import override
 
 from monitoring.models import Alert, AlertChange
+from monitoring.views.rules_words import told_value
 
 VERSION: Final = 1
 FIRING: Final = "firing"
@@ -31,13 +33,18 @@ def labels_of(alert: Alert) -> dict[str, str]:
     return {**own, "cluster": alert.cluster.slug, "rule": alert.rule.slug, "kind": alert.subject_kind}
 
 
-def of_change(change: AlertChange, *, escalated: bool = False, untold: bool = False) -> dict[str, Any]:
-    """What is told of ``change``. ``untold``: that the alert fired could not be told before it was over."""
+def of_change(
+    change: AlertChange, *, escalated: bool = False, untold: bool = False, is_late: bool = False
+) -> dict[str, Any]:
+    """Build the payload for ``change``. ``untold`` means that the alert was resolved before its firing was sent.
+
+    An escalation or a late notification is created some time after the change, so it has the alert's current text.
+    """
     alert = change.alert
     return {
         "event": ESCALATED if escalated else str(change.state),
         "at": _time(change.at),
-        "text": change.text,
+        "text": alert.text if escalated or is_late else change.text,
         "firing_untold": untold,
         "alert": {
             "id": alert.pk,
@@ -52,6 +59,9 @@ def of_change(change: AlertChange, *, escalated: bool = False, untold: bool = Fa
             },
             "labels": labels_of(alert),
             "value": alert.value,
+            "fired_value": alert.fired_value,
+            "fired_value_text": _fired_value_text(alert),
+            "since": _time(alert.since),
             "began": _time(alert.began),
             "fired": _time(alert.fired),
             "resolved": _time(alert.resolved),
@@ -62,6 +72,11 @@ def of_change(change: AlertChange, *, escalated: bool = False, untold: bool = Fa
 def of_test(text: str, at: datetime) -> dict[str, Any]:
     """What is told by a test."""
     return {"event": TEST, "at": _time(at), "text": text, "firing_untold": False, "alert": None}
+
+
+def _fired_value_text(alert: Alert) -> str | None:
+    with override("en"):
+        return None if alert.fired_value is None else told_value(alert.rule, alert.fired_value)
 
 
 def _time(at: datetime | None) -> str | None:

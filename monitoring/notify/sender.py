@@ -107,6 +107,8 @@ def drop_old(before: datetime) -> int:
     """Delete what was settled in one way or another and is older than ``before``; how many that were."""
     settled = (State.DELIVERED, State.FAILED, State.DROPPED)
     old = Notification.objects.filter(state__in=settled, created__lt=before)
+    # The notifications of an open alert record which channels have received it (see ``enqueue_missed``).
+    old = old.exclude(alert__state__in=Alert.OPEN)
     return old.delete()[1].get("monitoring.Notification", 0)
 
 

@@ -94,6 +94,26 @@ def measure(rule: Rule, points: Points, now: float, limit: float | None = None) 
     return _until(level, slope, limit or 0.0)
 
 
+def onset_of(rule: Rule, points: Points, now: float) -> float | None:
+    """Return when the change that a rate rule has detected began, or None if the points do not show it.
+
+    This is the last turning point of the metric relative to the threshold rate. The search goes back in time and
+    ends after one window without an earlier one.
+    """
+    sign = 1 if rule.comparison == "above" else -1
+    onset, lowest = None, math.inf
+    for at, value in zip(reversed(points.at), reversed(points.values), strict=True):
+        if onset is not None and onset - at > rule.window:
+            break
+        if (
+            value is not None
+            and at <= now
+            and (excess := sign * (value - rule.threshold * (at - now))) < lowest
+        ):
+            onset, lowest = at, excess
+    return onset
+
+
 def trend(points: list[tuple[float, float]], now: float) -> tuple[float, float]:
     """The straight line of least squares through ``points``: change per second, and its level at ``now``.
 

@@ -38,7 +38,7 @@ class Seen:
 class Finding(NamedTuple):
     """What a rule says of one subject. ``holds``: None is unknown. ``gone``: there is no such subject any more.
 
-    ``backlog``: why it grows, where the rule looks at that.
+    ``backlog``: why it grows, where the rule looks at that. ``onset``: see ``condition.onset_of``.
     """
 
     subject: str
@@ -46,6 +46,7 @@ class Finding(NamedTuple):
     holds: bool | None
     gone: bool = False
     backlog: Backlog | None = None
+    onset: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

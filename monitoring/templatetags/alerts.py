@@ -71,7 +71,8 @@ def said(alert: Alert) -> str:
     """What is wrong, in the reader's language. It is kept in English."""
     if (get_language() or "en").startswith("en"):
         return alert.text
-    return sentence(alert.rule, alert.subject, alert.value, alert.backlog)
+    value = alert.value if alert.resolved is None else alert.fired_value
+    return sentence(alert.rule, alert.subject, value, alert.backlog)
 
 
 @register.filter

@@ -381,6 +381,7 @@ def test_what_is_past_its_time_is_dropped_and_what_waits_is_not(hook: Webhook) -
     old = timezone.now() - timedelta(days=91)
     is_over(over.alert)
     Alert.objects.filter(pk=over.alert_id).update(resolved=old)
+    Alert.objects.filter(pk=kept_longer.alert_id).update(state=Alert.State.RESOLVED, resolved=timezone.now())
     Notification.objects.filter(change__in=[kept_longer, waiting]).update(created=old)
     Notification.objects.filter(change=waiting).update(state=State.WAITING)
     drop_old_samples()

@@ -1,0 +1,178 @@
+"""Alerts show current values and the true start of a problem, and reach routes that match later."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+from django.test import Client
+
+from brokers.adapters.base import Queue
+from brokers.models import Cluster
+from monitoring.alerting import acts, writing
+from monitoring.models import Alert, Channel, Notification, Route, Rule, Silence
+from monitoring.notify import acts as notify_acts
+from monitoring.notify import outbox, sender
+from monitoring.rules.condition import onset_of
+from monitoring.series.buckets import Points
+from mqconsole.people.models import User
+from tests.console.fake import FakeCluster, queue
+from tests.console.series import Collecting
+from tests.console.test_evaluation import Clock
+
+REFRESH_S = writing.REFRESH.total_seconds() + 1
+
+
+@pytest.fixture
+def clock(row: Cluster, fake: FakeCluster) -> Clock:
+    """Return a clock at which the alert "deep" is firing with the value 500."""
+    Rule.objects.update(enabled=False)
+    Rule.objects.create(
+        name="Deep", slug="deep", subject_kind="queue", metric="ready", threshold=10, keep_firing=600
+    )
+    clock = Clock()
+    set_depth(fake, clock, 500)
+    return clock
+
+
+def set_depth(fake: FakeCluster, clock: Clock, ready: int, **statistics: int) -> Alert:
+    fake.put(replace(queue("orders", ready=ready, messages=ready), **statistics))  # type: ignore[arg-type]
+    clock.evaluate(REFRESH_S)
+    return Alert.objects.get(rule__slug="deep")
+
+
+def add_route(name: str, **fields: object) -> Route:
+    channel = Channel.objects.create(name=name, kind=Channel.Kind.WEBHOOK, settings={})
+    return Route.objects.create(channel=channel, **fields)
+
+
+def notified(clock: Clock) -> list[str]:
+    clock.evaluate()
+    clock.evaluate()
+    notifications = Notification.objects.exclude(state=Notification.State.DROPPED)
+    return sorted(notifications.values_list("channel__name", flat=True))
+
+
+@pytest.mark.parametrize("ready", [80, 3], ids=["still firing", "clearing"])
+def test_the_value_is_current(clock: Clock, fake: FakeCluster, viewer: Client, ready: int) -> None:
+    alert = set_depth(fake, clock, ready)
+    assert (alert.state, alert.value, alert.fired_value) == ("firing", ready, 500)
+    assert "500" not in alert.text
+    html = viewer.get(f"/clusters/local/alerts/of/{alert.pk}/").content.decode()
+    assert f"<dt>Current value</dt><dd>{ready}</dd>" in html
+    assert "<dt>Value when fired</dt><dd>500</dd>" in html
+
+
+def test_the_value_of_an_alert_with_a_cause_is_current(clock: Clock, fake: FakeCluster) -> None:
+    Rule.objects.create(name="Storm", slug="storm", subject_kind="queue", metric="redeliver_share")
+    rates = {"deliver_rate": 100, "redeliver_rate": 100}
+    assert set_depth(fake, clock, 500, **rates).cause is not None
+    assert set_depth(fake, clock, 80, **rates).value == 80
+
+
+def test_a_resolved_alert_describes_the_problem(clock: Clock, fake: FakeCluster) -> None:
+    set_depth(fake, clock, 3)
+    clock.evaluate(601)
+    alert = Alert.objects.get()
+    assert (alert.state, alert.value) == ("resolved", 3)
+    assert "500" in alert.text
+
+
+def test_an_escalation_has_the_current_value(clock: Clock, fake: FakeCluster) -> None:
+    add_route("pager", after=5)
+    alert = set_depth(fake, clock, 80)
+    outbox.escalate_due(clock.now)
+    payload = Notification.objects.get().payload
+    assert payload["text"] == alert.text
+    assert (payload["alert"]["value"], payload["alert"]["fired_value"]) == (80, 500)
+
+
+def test_growth_is_dated_from_its_start(row: Cluster, fake: FakeCluster) -> None:
+    Rule.objects.exclude(slug="queue-growing").update(enabled=False)
+    clock = Clock()
+    now = int(clock.now.timestamp())
+
+    def depth(at: float) -> int:
+        return 100 + max(0, int(at - now + 300))
+
+    Collecting(row).run(now - 600, now, lambda at: (queue("orders", ready=depth(at), messages=depth(at)),))
+    fake.put(queue("orders", ready=400, messages=400))
+    clock.evaluate(1)
+    assert Alert.objects.get().since.timestamp() == pytest.approx(now - 300, abs=30)
+
+
+def test_the_text_follows_a_slowing_growth(row: Cluster, fake: FakeCluster) -> None:
+    Rule.objects.exclude(slug="queue-growing").update(enabled=False)
+    Rule.objects.update(duration=0)
+    clock, collecting = Clock(), Collecting(row)
+    clock.now -= timedelta(seconds=600)
+    start = int(clock.now.timestamp())
+
+    def orders(at: float) -> tuple[Queue]:
+        depth = int(200 + 0.5 * min(0, at - start) + 0.08 * max(0, at - start))
+        return (queue("orders", ready=depth, messages=depth),)
+
+    for elapsed, expected in ((0, 0.5), (300, 0.08)):
+        collecting.run(start + elapsed - 300, start + elapsed, orders)
+        fake.put(*orders(start + elapsed))
+        clock.evaluate(elapsed)
+        rate = re.search(r"([\d.]+)/s in", Alert.objects.get().text)
+        assert rate is not None
+        assert float(rate[1]) == pytest.approx(expected, rel=0.1)
+
+
+def test_the_onset_ignores_an_earlier_backlog() -> None:
+    times = range(0, 1000, 10)
+    values = [at if at < 200 else 200 + max(0, at - 700) for at in times]
+    assert onset_of(Rule(threshold=0.02, window=120), Points(list(times), values), 1000) == 700
+
+
+def test_a_new_route_is_notified_once_and_others_are_not(clock: Clock, fake: FakeCluster) -> None:
+    first = add_route("first")
+    assert notified(clock) == ["first"]
+    Route.objects.create(channel=first.channel)
+    alert = set_depth(fake, clock, 80)
+    add_route("second")
+    assert notified(clock) == ["first", "second"]
+    assert Notification.objects.get(channel__name="second").payload["text"] == alert.text
+    Notification.objects.update(state=Notification.State.DELIVERED)
+    assert sender.drop_old(clock.now + timedelta(days=1)) == 0
+    set_depth(fake, clock, 0)
+    clock.evaluate(601)
+    assert notified(clock) == ["first", "first", "second", "second"]
+
+
+@pytest.mark.parametrize(
+    ("field", "before", "after"),
+    [("enabled", False, True), ("least_severity", "critical", "info"), ("labels", {"team": "x"}, {})],
+)
+def test_an_edited_route_is_notified(clock: Clock, field: str, before: object, after: object) -> None:
+    add_route("team", **{field: before})
+    assert notified(clock) == []
+    Route.objects.update(**{field: after})
+    assert notified(clock) == ["team"]
+
+
+def test_a_channel_that_is_enabled_again_gets_what_was_dropped(clock: Clock) -> None:
+    channel = add_route("team").channel
+    assert notified(clock) == ["team"]
+    notify_acts.switch_channel(channel, on=False)
+    assert notified(clock) == []
+    notify_acts.switch_channel(channel, on=True)
+    assert notified(clock) == ["team"]
+
+
+def test_a_route_added_during_a_silence_is_notified_afterwards(clock: Clock) -> None:
+    Silence.objects.create(reason="known", starts=clock.now, ends=clock.now + timedelta(minutes=1))
+    add_route("team")
+    assert notified(clock) == []
+    clock.evaluate(60)
+    assert notified(clock) == ["team"]
+
+
+def test_an_acknowledged_alert_is_not_sent_to_a_new_route(clock: Clock) -> None:
+    acts.acknowledge(Alert.objects.get(), User.objects.create_user("on-call"))
+    add_route("team")
+    assert notified(clock) == []
