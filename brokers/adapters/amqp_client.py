@@ -12,7 +12,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, NoReturn, TypeVar
 
@@ -20,7 +20,14 @@ from brokers.adapters.amqp_frames import Frames, MethodWithContent, TooLarge, Vi
 from brokers.adapters.base import ClusterError, ClusterUnavailable, NotFound, NotNow, Refused
 from brokers.engine.core.amqp import constants, methods
 from brokers.engine.core.amqp.frames import HEARTBEAT, content_frames, method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.engine.core.amqp.properties import (
+    HEADER,
+    USER_ID,
+    BasicProperties,
+    decode_properties,
+    encode_header,
+    place_of,
+)
 from brokers.shared import safe_http
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import joined
@@ -116,11 +123,14 @@ def first_of(ways: Iterable[Callable[[], AmqpClient]]) -> AmqpClient:
 
 def as_user(header: bytes, size: int, user: str) -> bytes:
     """A message's header, its body having ``size`` bytes, as ``user`` may publish it."""
-    properties = decode_properties(header)
-    if properties.user_id in (None, user):
+    start = place_of(header, USER_ID)
+    if start is None or header[start + 1 : start + 1 + header[start]] == user.encode():
         return header
-    # RabbitMQ lets nobody publish in another one's name.
-    return encode_header(replace(properties, user_id=None), size)
+    # RabbitMQ lets nobody publish in another one's name. The property is cut out, because encoding the header
+    # again would change the wire types of its fields.
+    class_id, weight, _size, flags = HEADER.unpack_from(header)
+    fixed_part = HEADER.pack(class_id, weight, size, flags & ~USER_ID)
+    return fixed_part + header[HEADER.size : start] + header[start + 1 + header[start] :]
 
 
 class BadMessage(Refused):

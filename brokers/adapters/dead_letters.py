@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 from brokers.adapters.base import QueueKey
 from brokers.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterQueue, Message
@@ -72,6 +72,16 @@ class MessagePage:
     messages: Sequence[Message]
     onward: int | None
     end: int
+    search_gaps: Mapping[str, int] = field(default_factory=dict)
+    """The number of messages that the search could not examine completely, by ``SearchGap``."""
+
+
+class SelectionSize(NamedTuple):
+    """The number of selected messages and the size of their bodies. ``search_gaps`` is as in ``MessagePage``."""
+
+    messages: int
+    body_bytes: int
+    search_gaps: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +125,7 @@ class DeadLetters(ABC):
         Fewer than ``count``, even none, may come although there are more: ``onward`` tells."""
 
     @abstractmethod
-    def count(self, queue: QueueKey, chosen: Chosen) -> tuple[int, int]:
+    def count(self, queue: QueueKey, chosen: Chosen) -> SelectionSize:
         """How many messages are chosen, and the bytes of their bodies. Looks at every one: it may take a while."""
 
     def end_of_oldest(self, queue: QueueKey, chosen: Chosen, count: int) -> int:

@@ -11,7 +11,10 @@ from brokers.adapters.base import QueueKey, Refused
 from brokers.adapters.content import SourceKey
 from brokers.adapters.dead_letters import Chosen, Done, MessagePage
 from brokers.engine.control.message_rows import Message as Message
+from brokers.engine.core.model.message_search import MAX_JSON_BYTES as MAX_JSON_BYTES
 from brokers.engine.core.model.message_search import MessageSearch as MessageSearch
+from brokers.engine.core.model.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
+from brokers.engine.core.model.searchable_body import SearchGap as SearchGap
 from brokers.shared.translatable import gettext as _
 
 MAX_SHOWN: Final = 64 * 1024

@@ -32,6 +32,8 @@ class History:
     next: int
     messages: Sequence[Message]
     complete: bool = True
+    search_gaps: Mapping[str, int] = field(default_factory=dict)
+    """The number of messages that the search could not examine completely, by ``SearchGap``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,8 @@ class Found:
     count: int
     bytes: int
     messages: Sequence[Message]
+    search_gaps: Mapping[str, int] = field(default_factory=dict)
+    """The number of messages that the search could not examine completely, by ``SearchGap``."""
 
 
 @dataclass(frozen=True, slots=True)

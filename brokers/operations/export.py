@@ -26,7 +26,7 @@ from brokers.adapters.rabbitmq.definitions import for_rabbitmq
 from brokers.adapters.shovels import lasting
 from brokers.models import Operation
 from brokers.operations.base import Impossible, Job, LongKind, Plan, QueueKind, Step
-from brokers.operations.redrive import MESSAGES, choose, chosen_of, how_many
+from brokers.operations.redrive import MESSAGES, choose, chosen_of, how_many, search_warnings
 from brokers.operations.retention import kept
 from brokers.shared.authorization import SELECTED_QUEUES, Access
 from brokers.shared.encrypted_fields import masked
@@ -85,7 +85,9 @@ class Export(QueueKind, LongKind):
             )
             % f"{left:,}",
         )
-        return Plan(lines, warnings if left else (), {"until": fixed["until"]}, fixed)
+        return Plan(
+            lines, (warnings if left else ()) + search_warnings(fixed), {"until": fixed["until"]}, fixed
+        )
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         params, cursor = job.params, job.cursor
@@ -140,11 +142,11 @@ class Export(QueueKind, LongKind):
 def _line(message: Message, messages: Messages, queue: tuple[str, str]) -> Iterator[bytes]:
     """A message as JSON. A body too large for a page comes in pieces, and as base64 whatever it is."""
     if not message["truncated"]:
-        yield json.dumps(message, ensure_ascii=False).encode("utf-8", "replace") + b"\n"
+        yield json.dumps(message, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n"
         return
     rest = {name: value for name, value in message.items() if name != "payload"}
     rest |= {"payload_encoding": "base64", "truncated": False}
-    yield json.dumps(rest, ensure_ascii=False).encode("utf-8", "replace")[:-1] + b', "payload": "'
+    yield json.dumps(rest, ensure_ascii=False).encode("utf-8", "backslashreplace")[:-1] + b', "payload": "'
     odd = b""
     for piece in messages.body(queue, message["position"]):
         data = odd + piece

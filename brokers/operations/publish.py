@@ -7,10 +7,11 @@ from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, NotNow, QueueKey, Refused
-from brokers.operations.base import WRITES_CLUSTER, WRITES_QUEUES, Kind, Params, Plan, Report
+from brokers.operations.base import WRITES_CLUSTER, WRITES_QUEUES, Impossible, Kind, Params, Plan, Report
 from brokers.operations.parameters import LONG_TEXT, OBJECT, TEXT, optional, takes
 from brokers.operations.routing_access import has_routing_headers
 from brokers.shared.authorization import Access
+from brokers.shared.editable_body import encode_text, encoding_of
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
@@ -49,6 +50,7 @@ class PublishMessage(Kind):
             yield WRITES_CLUSTER
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
+        _body(params)  # refuses text that the declared charset cannot encode
         headers = params["properties"].get("headers") or {}
         try:
             routed = cluster.topology().route(
@@ -68,7 +70,7 @@ class PublishMessage(Kind):
             params["vhost"],
             params["exchange"],
             params["routing_key"],
-            params["payload"].encode(),
+            _body(params),
             params["properties"],
         )
         if not published.routed:
@@ -77,6 +79,15 @@ class PublishMessage(Kind):
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("Published and confirmed by %s.") % _names(result["queues"])
+
+
+def _body(params: Params) -> bytes:
+    """Encode the text of the payload with the charset and the compression that the properties declare."""
+    encoding = encoding_of(params["properties"])
+    try:
+        return encoding.compress(encode_text(params["payload"], encoding.charset))
+    except ValueError as error:
+        raise Impossible(str(error)) from error
 
 
 def _names(queues: list[str]) -> str:

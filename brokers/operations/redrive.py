@@ -31,6 +31,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import LONG_TEXT, NUMBER, NUMBERS, TEXT, TEXTS, optional, takes
 from brokers.operations.routing_access import has_routing_headers
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, joined, ngettext
@@ -126,7 +127,7 @@ class Redrive(QueueKind, LongKind):
                 )
                 % f"{limit:,}"
             )
-        warnings = []
+        warnings = list(search_warnings(fixed))
         if queue.consumers:
             warnings.append(
                 _("The queue has %s consumers. What they hold when it is its turn stays theirs.")
@@ -360,9 +361,10 @@ def choose(params: Params, letters: DeadLetters) -> tuple[dict[str, Any], list[s
         page = letters.page(queue, chosen, 0, SAMPLE, 0)
         end = page.end
         fixed["until"] = min(chosen.until, end)
-        fixed["count"] = len(page.messages)
+        fixed["count"], gaps = len(page.messages), page.search_gaps
         if page.onward is not None:
-            fixed["count"] = letters.count(queue, replace(chosen, until=fixed["until"]))[0]
+            fixed["count"], _bytes, gaps = letters.count(queue, replace(chosen, until=fixed["until"]))
+        fixed["search_gaps"] = dict(gaps)
         closed = empty = ""
         died_in = {message["cause"]["queue"] for message in page.messages}
     else:
@@ -384,8 +386,14 @@ def choose(params: Params, letters: DeadLetters) -> tuple[dict[str, Any], list[s
         fixed |= {"count": oldest, "until": letters.end_of_oldest(queue, chosen_of(fixed), oldest)}
     if params.get("edit") and len(params.get("positions") or ()) != 1:
         closed = closed or _("Only a single message can be edited.")
-    refuse(empty or closed or ("" if fixed["count"] else _("No message is left of those you have chosen.")))
+    no_match = joined(" ", (_("No message is left of those you have chosen."), *search_warnings(fixed)))
+    refuse(empty or closed or ("" if fixed["count"] else no_match))
     return fixed, sorted(died_in - {""})
+
+
+def search_warnings(fixed: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return plan warnings about the messages that ``choose`` could not search, and therefore did not select."""
+    return describe_search_gaps(fixed.get("search_gaps", {}))
 
 
 def chosen_of(params: Mapping[str, Any]) -> Chosen:
@@ -474,7 +482,10 @@ class Discard(QueueKind, LongKind):
                 % {"what": how_many(fixed), "queue": params["name"]},
                 _("What comes into the queue from now on is left alone."),
             ),
-            (_("Programs will never get them. Export them first if they may still be needed."),),
+            (
+                _("Programs will never get them. Export them first if they may still be needed."),
+                *search_warnings(fixed),
+            ),
             {"until": fixed["until"]},
             fixed,
         )

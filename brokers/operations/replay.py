@@ -36,9 +36,10 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import LONG_TEXT, NUMBER, OBJECT, TEXT, TRUTH, optional, takes
 from brokers.operations.placement import some
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_lazy
+from brokers.shared.translatable import gettext_lazy, joined
 from brokers.templatetags.mq import duration, size
 
 BYTES: Final = (100 << 20, 1 << 30, 1 << 50)
@@ -232,13 +233,12 @@ class ReplayKind(QueueKind, LongKind):
             "count": found.count,
             "replay": params.get("replay") or secrets.token_hex(6),
         }
+        gaps = describe_search_gaps(found.search_gaps)
         if not found.count:
-            raise Impossible(
-                _("Nothing matches that. The queue retains messages from position %s on.")
-                % f"{found.oldest:,}"
-            )
+            no_match = _("Nothing matches that. The queue retains messages from position %s on.")
+            raise Impossible(joined(" ", (no_match % f"{found.oldest:,}", *gaps)))
         basis = {name: fixed[name] for name in ("first", "end", "count")}
-        warnings = _replay_warnings(params, queue.consumers)
+        warnings = _replay_warnings(params, queue.consumers) + gaps
         if cluster.histories() is not None:
             warnings += (
                 _("Headers that are tables or lists are missing: RabbitMQ's streams leave them out."),

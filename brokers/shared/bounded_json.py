@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from datetime import datetime
 from typing import Final
 
@@ -10,13 +11,15 @@ MOST: Final = 256 * 1024
 """Characters of one text."""
 
 
-def as_json(value: object, most: int = MOST) -> str:
+def as_json(value: object, most: int = MOST, default: Callable[[object], str] | None = None) -> str:
     """``value`` as indented JSON, cut after about ``most`` characters: each piece is made only when there is room.
 
+    ``default`` converts values that JSON has no form for, in place of ``plain``.
     Raises ``RecursionError`` for what is nested too deep.
     """
     pieces: list[str] = []
-    for piece in _ENCODER.iterencode(value):
+    encoder = json.JSONEncoder(indent=2, ensure_ascii=False, default=default or plain)
+    for piece in encoder.iterencode(value):
         pieces.append(piece)
         most -= len(piece)
         if most < 0:
@@ -34,6 +37,3 @@ def plain(value: object) -> str:
         except UnicodeDecodeError:
             return f"0x{value.hex()}"
     return value.isoformat(" ") if isinstance(value, datetime) else str(value)
-
-
-_ENCODER: Final = json.JSONEncoder(indent=2, ensure_ascii=False, default=plain)

@@ -12,32 +12,25 @@ import json
 import re
 import subprocess
 import sys
-import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 import msgpack
-import zstandard
 from django.conf import settings
-from django.utils.http import parse_header_parameters
 from django.utils.translation import gettext as _
 
+from brokers.content_encoding import ContentEncoding, DecompressionError
 from brokers.shared.bounded_json import MOST, as_json, plain
+from brokers.shared.json_text import indent_json, is_json
 
 PATIENCE: Final = 30.0
 """Seconds for all bodies of a page that need a schema, on a machine that has hardly any time for them."""
-LAYERS: Final = 3
-"""Content encodings of one body that are undone."""
 LONGEST_ARRAY: Final = 16_384
 """MessagePack says an array's length first, and room is made for it: for each of those nested into each other."""
-WINDOW: Final = 8 << 20
-"""Bytes that zstd may look back."""
 AVRO_FILE: Final = b"Obj\x01"
 BINARY: Final = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 """Characters of no text. Short bodies of other formats are often UTF-8 by chance."""
-NO_CHARSETS: Final = frozenset({"idna", "punycode"})
-"""They take a time that grows with the square of a text's length."""
 
 
 class Schema(NamedTuple):
@@ -72,6 +65,13 @@ class Reading(NamedTuple):
     """Why there is no text."""
     whole: bool = True
     """False when the text is only the beginning."""
+    raw: str | None = None
+    """For JSON, the text as it was sent. ``text`` is indented."""
+
+    @property
+    def is_json(self) -> bool:
+        """Whether ``text`` is in JSON notation, which is also used for the binary formats."""
+        return self.text is not None and self.form != "text"
 
 
 def read(bodies: Sequence[Body]) -> list[Reading]:
@@ -79,10 +79,10 @@ def read(bodies: Sequence[Body]) -> list[Reading]:
     readings, orders = [], {}
     for number, sent in enumerate(bodies):
         try:
-            body, charset = _unpacked(sent)
+            body, encoding = _decompress(sent)
             if body.schema or body.data.startswith(AVRO_FILE):
                 orders[number] = _order(body)
-            reading = Reading("", None) if number in orders else _read(body, charset)
+            reading = Reading("", None) if number in orders else _read(body, encoding)
         except ValueError as error:
             reading = Reading("binary", None, str(error))
         readings.append(reading)
@@ -98,73 +98,44 @@ def check(schema: Schema) -> None:
         raise ValueError(found.problem)
 
 
-def _unpacked(body: Body) -> tuple[Body, str]:
-    """A body without its content encodings, and the character set that one of them names (many clients do that)."""
-    charset = ""
-    names = [name.strip().lower() for name in body.content_encoding.split(",")]
-    for name in names[: -LAYERS - 1 : -1]:
-        if name in ("gzip", "x-gzip", "deflate", "zstd"):
-            try:
-                data = _unzstd(body.data) if name == "zstd" else _inflate(body.data, name)
-            except (zlib.error, zstandard.ZstdError) as error:
-                raise ValueError(
-                    _("It is said to be %(name)s, and is not: %(error)s.") % {"name": name, "error": error}
-                ) from None
-            body = replace(body, data=data[:MOST], whole=body.whole and len(data) <= MOST)
-        elif name not in ("", "identity", "binary"):
-            charset = name
-    return body, charset
+def _decompress(body: Body) -> tuple[Body, ContentEncoding]:
+    encoding = ContentEncoding.parse(body.content_type, body.content_encoding)
+    try:
+        data, is_complete = encoding.decompress(body.data, MOST, is_complete=body.whole)
+    except DecompressionError as error:
+        raise ValueError(
+            _("It is said to be %(name)s, and is not: %(error)s.")
+            % {"name": error.compression, "error": error}
+        ) from None
+    return replace(body, data=data, whole=is_complete), encoding
 
 
-def _inflate(data: bytes, name: str) -> bytes:
-    # What is called deflate has zlib's two bytes in front, or not.
-    headed = len(data) > 1 and data[0] & 15 == 8 and int.from_bytes(data[:2], "big") % 31 == 0
-    bits = 15 if headed else -15
-    return zlib.decompressobj(bits if name == "deflate" else 31).decompress(data, MOST + 1)
-
-
-def _unzstd(data: bytes) -> bytes:
-    with zstandard.ZstdDecompressor(max_window_size=WINDOW).stream_reader(data) as reader:
-        return reader.read(MOST + 1)
-
-
-def _read(body: Body, charset: str) -> Reading:
+def _read(body: Body, encoding: ContentEncoding) -> Reading:
     """A body that says itself what it is."""
-    kind, parameters = parse_header_parameters(body.content_type)
+    kind = body.content_type.partition(";")[0].lower()
     if "msgpack" in kind or "messagepack" in kind:
         return Reading("MessagePack", _messagepack(body))
-    text = _text(body, parameters.get("charset") or charset)
-    if body.whole and text.lstrip().startswith(("{", "[")):
-        try:
-            return Reading("JSON", as_json(json.loads(text)))
-        except (ValueError, RecursionError):
-            pass  # then it is a text that looks like JSON
+    text = _text(body, encoding)
+    if body.whole and is_json(document := text.removeprefix("\ufeff")):
+        indented, is_complete = indent_json(document, MOST)
+        return Reading("JSON", indented, whole=is_complete, raw=text)
     return Reading("text", text, whole=body.whole)
 
 
-def _text(body: Body, charset: str) -> str:
-    known = _is_charset(charset)
-    codec = codecs.lookup(charset if known else "utf-8")
+def _text(body: Body, encoding: ContentEncoding) -> str:
     try:
         # The last character of what was cut may be half.
-        text = codec.incrementaldecoder().decode(body.data, body.whole)
-        if not known and BINARY.search(text):
+        text = codecs.getincrementaldecoder(encoding.charset or "utf-8")().decode(body.data, body.whole)
+        if not encoding.charset and BINARY.search(text):
             raise ValueError("no text")
-        return text
+        # Some codecs, such as UTF-7, can produce lone surrogates, which a page cannot contain.
+        return text.encode("utf-8", "backslashreplace").decode()
     except ValueError:
-        if known:
-            raise ValueError(_("It is said to be %.40s, and is not.") % charset) from None
-        if charset:
-            raise ValueError(_("Its encoding, %.40s, is not known here.") % charset) from None
+        if encoding.charset:
+            raise ValueError(_("It is said to be %.40s, and is not.") % encoding.charset) from None
+        if encoding.unknown:
+            raise ValueError(_("Its encoding, %.40s, is not known here.") % encoding.unknown) from None
         raise ValueError(_("It is no text, and nothing says what else it is.")) from None
-
-
-def _is_charset(name: str) -> bool:
-    try:
-        b"\0".decode(name, "ignore")  # refuses codecs of other kinds, such as zlib
-        return codecs.lookup(name).name not in NO_CHARSETS
-    except (LookupError, ValueError):
-        return False
 
 
 def _messagepack(body: Body) -> str:
@@ -172,18 +143,35 @@ def _messagepack(body: Body) -> str:
     try:
         value = msgpack.unpackb(
             body.data,
-            timestamp=3,
-            unicode_errors="replace",
+            unicode_errors="backslashreplace",
             strict_map_key=False,
             object_pairs_hook=_named,
             max_array_len=LONGEST_ARRAY,
             max_map_len=LONGEST_ARRAY,
         )
-        return as_json(value)
+        return as_json(value, default=_messagepack_text)
     except (ValueError, OverflowError, RecursionError) as error:
         raise ValueError(
             _("It can't be read as %(format)s: %(error)s.") % {"format": "MessagePack", "error": error}
         ) from None
+
+
+def _messagepack_text(value: object) -> str:
+    if not isinstance(value, msgpack.Timestamp):
+        return plain(value)
+    # A datetime has only microseconds.
+    fraction = f".{value.nanoseconds:09}".rstrip("0").rstrip(".")
+    return f"{msgpack.Timestamp(value.seconds).to_datetime():%Y-%m-%d %H:%M:%S}{fraction}+00:00"
+
+
+class _DistinctKey(str):
+    """A key that equals only itself, so that a dictionary keeps duplicates, and both 1 and "1"."""
+
+    __slots__ = ()
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
 
 
 def _named(pairs: list[tuple[object, object]]) -> dict[str, object]:
@@ -191,7 +179,7 @@ def _named(pairs: list[tuple[object, object]]) -> dict[str, object]:
     if any(isinstance(name, list | dict) for name, _value in pairs):
         # Written into a text that is a name again, and so on, each level would double it.
         raise ValueError("a map's key is a map or an array")
-    return {name if isinstance(name, str) else plain(name): value for name, value in pairs}
+    return {_DistinctKey(_messagepack_text(name)): value for name, value in pairs}
 
 
 def _must_be_whole(body: Body) -> None:

@@ -91,11 +91,14 @@ def _protobuf(order: Mapping[str, Any]) -> object:
     if order["body"] is None:
         return None
     body = base64.b64decode(order["body"])
-    found = json_format.MessageToDict(
-        kind.FromString(body), preserving_proto_field_name=True, descriptor_pool=pool
-    )
+    message = kind.FromString(body)
+    found = json_format.MessageToDict(message, preserving_proto_field_name=True, descriptor_pool=pool)
     if body and not found:
         raise ValueError("none of its fields is in the schema")
+    size = message.ByteSize()
+    message.DiscardUnknownFields()
+    if (unknown_bytes := size - message.ByteSize()) and isinstance(found, dict):
+        found["(fields not in the schema)"] = f"{unknown_bytes} bytes"
     return found
 
 

@@ -170,7 +170,13 @@ class QueueView(ClusterView):
     def named(self) -> dict[str, Any]:
         """What templates need to name cluster and queue, and what is looked for."""
         search = self.request.GET.get("search", "").strip()
-        return {"cluster": self.cluster, **self.names, "title": queue_name(*self.key), "search": search}
+        return {
+            "cluster": self.cluster,
+            **self.names,
+            "title": queue_name(*self.key),
+            "search": search,
+            "search_gaps": (),
+        }
 
 
 def page_requirements(

@@ -23,13 +23,24 @@ from brokers.live.watcher import state_of
 from brokers.message_audit import record_message_access
 from brokers.operations.export import Export
 from brokers.operations.redrive import Discard, Redrive
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import VIEW
+from brokers.shared.editable_body import (
+    MAX_TEXT_BYTES,
+    EditableBody,
+    check_compression,
+    decode_base64,
+    encode_text,
+    encoding_of,
+    normalize_newlines,
+)
+from brokers.shared.json_text import InexactNumber, exact_float
 from brokers.shared.naming import queue_name
 from brokers.views.act import Unasked
 from brokers.views.base import ClusterView, QueueView
 from brokers.views.download import body_as_file
 from brokers.views.fields import choice_of, searched, whole
-from brokers.views.message import LISTED, PAGE, SHOWN, shown, with_briefs
+from brokers.views.message import LISTED, PAGE, SHOWN, body_of, shown, with_briefs
 from brokers.views.queue_acts import QueueActView
 
 logger = logging.getLogger(__name__)
@@ -175,7 +186,13 @@ class DeadLetterMessagesView(QueueView):
         most = FEW if "few" in request.GET else PAGE
         found = self.cluster.adapter().dead_letters().page(self.key, chosen, int(first), most, LISTED)
         rows = with_briefs(found.messages, self.key[1])
-        return self.show(rows=rows, onward=found.onward, end=found.end, first=int(first))
+        return self.show(
+            rows=rows,
+            onward=found.onward,
+            end=found.end,
+            first=int(first),
+            search_gaps=describe_search_gaps(found.search_gaps),
+        )
 
 
 class DeadLetterMessageView(QueueView):
@@ -197,8 +214,6 @@ class DeadLetterMessageView(QueueView):
 
 EDITED: Final = 4 << 20
 """Bytes of the largest body that can be edited."""
-TYPED: Final = 256 * 1024
-"""Bytes of the largest body that is edited in the form; a larger one is downloaded and sent back as a file."""
 STOP_AFTER: Final = 10
 NAMED: Final = 1000
 """Queues that are offered by name; others can be typed."""
@@ -289,26 +304,50 @@ class RedriveView(DeadLettersActView):
         if "properties" not in form:
             return None
         try:
-            properties = json.loads(form.get("properties", ""))
+            properties = json.loads(form.get("properties", ""), parse_float=exact_float)
+        except InexactNumber:
+            raise
         except (ValueError, RecursionError) as error:
             raise ValueError(_("the properties are no JSON: %s") % error) from None
         if not isinstance(properties, dict):
             raise ValueError(_("the properties are a JSON object"))
-        payload, encoding = form.get("payload"), form.get("payload_encoding", "string")
+        row = self._chosen(form)
+        body = self._edited_body(form, row, properties)
+        if body is None:
+            # Compared as JSON, because in Python 1, 1.0 and True are equal.
+            if row is not None and _canonical(properties) == _canonical(_properties(row)):
+                return None
+            return {"payload": None, "payload_encoding": "string", "properties": properties}
+        if body.isascii() and b"\0" not in body:  # PostgreSQL cannot store NUL in JSON
+            return {"payload": body.decode(), "payload_encoding": "string", "properties": properties}
+        return {
+            "payload": base64.b64encode(body).decode(),
+            "payload_encoding": "base64",
+            "properties": properties,
+        }
+
+    def _edited_body(self, form: QueryDict, row: Message | None, properties: dict[str, Any]) -> bytes | None:
+        """Return the new body, encoded as ``properties`` declare, or None if the body is unchanged."""
+        encoding, payload = encoding_of(properties), form.get("payload")
+        stored = None if row is None or row["truncated"] else body_of(row)
         if (file := self.request.FILES.get("payload_file")) is not None:
             if (file.size or 0) > EDITED:
                 raise ValueError(
                     _("the file is too large; a body that is edited has %s bytes at most") % f"{EDITED:,}"
                 )
             file.seek(0)
-            payload, encoding = base64.b64encode(file.read()).decode(), "base64"
-        elif payload is not None and encoding == "string":
-            # Browsers send line ends as CR LF whatever they were.
-            payload = payload.replace("\r\n", "\n")
-        row = self._chosen(form)
-        if row is not None and payload in (None, row["payload"]) and properties == _properties(row):
+            body: bytes = file.read()
+        elif payload is None:
             return None
-        return {"payload": payload, "payload_encoding": encoding, "properties": properties}
+        elif form.get("payload_encoding") == "base64":
+            body = decode_base64(payload)
+        elif row is not None and (editable := _editable_body(row)) is not None:
+            body = editable.encode(payload, encoding)
+        else:
+            body = encoding.compress(encode_text(normalize_newlines(payload), encoding.charset))
+        if row is None or body != stored or encoding != encoding_of(row["properties"]):
+            check_compression(body, encoding)
+        return None if body == stored else body
 
     def _chosen(self, form: QueryDict) -> Message | None:
         """The message that can be edited: the only one that was chosen, if it is not too large."""
@@ -319,7 +358,7 @@ class RedriveView(DeadLettersActView):
             key = (self.names["vhost"], self.names["name"])
             letters = self.cluster.adapter().dead_letters()
             self.found = letters.page(
-                key, Chosen(EVERYTHING, tuple(positions)), positions[0], 1, TYPED
+                key, Chosen(EVERYTHING, tuple(positions)), positions[0], 1, MAX_TEXT_BYTES
             ).messages
         return self.found[0] if self.found and self.found[0]["payload_bytes"] <= EDITED else None
 
@@ -337,16 +376,29 @@ class RedriveView(DeadLettersActView):
             return more
         queue = (self.names["vhost"], self.names["name"])
         record_message_access(self.cluster, "viewed", queue, position=row["position"], preview=self.kind.name)
+        # Header bytes that are not UTF-8 are lone surrogates here. As JSON escapes they survive the form.
         properties = json.dumps(_properties(row), indent=2, ensure_ascii=False)
+        properties = properties.encode("utf-8", "backslashreplace").decode()
+        editable = _editable_body(row)
+        payload = base64.b64encode(body_of(row)).decode() if editable is None else editable.form_text
         return more | {
             "editable": True,
             "position": row["position"],
             "payload_bytes": row["payload_bytes"],
             "fits": not row["truncated"],
-            "payload": form.get("payload", row["payload"]),
-            "payload_encoding": row["payload_encoding"],
+            "payload": form.get("payload", payload),
+            "payload_encoding": "base64" if editable is None else "string",
+            "compressions": () if editable is None else editable.encoding.compressions,
             "properties": form.get("properties", properties),
         }
+
+
+def _editable_body(row: Message) -> EditableBody | None:
+    return None if row["truncated"] else EditableBody.decode(body_of(row), encoding_of(row["properties"]))
+
+
+def _canonical(properties: dict[str, Any]) -> str:
+    return json.dumps(properties, sort_keys=True)
 
 
 def _properties(row: Message) -> dict[str, Any]:

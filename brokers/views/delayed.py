@@ -12,6 +12,7 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.content import DELAYED
 from brokers.adapters.dead_letters import EVERYTHING, Chosen
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.operations.topology import DiscardDelayed, ReleaseDelayed
 from brokers.views.base import QueueView
 from brokers.views.download import body_as_file
@@ -33,7 +34,12 @@ class DelayedView(QueueView):
         chosen = Chosen(EVERYTHING, search=searched(request.GET))
         found = adapter.messages().delayed(self.key, chosen, first or 0, count, most)
         if position is None:
-            return self.show(rows=with_briefs(found.messages, name), onward=found.onward, first=first)
+            return self.show(
+                rows=with_briefs(found.messages, name),
+                onward=found.onward,
+                first=first,
+                search_gaps=describe_search_gaps(found.search_gaps),
+            )
         row = next((row for row in found.messages if row["position"] == position), None)
         if row is None:
             return render(request, "delayed/message.html", self.named, status=404)

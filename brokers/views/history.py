@@ -18,6 +18,7 @@ from brokers.live.watcher import state_of
 from brokers.message_audit import record_message_access
 from brokers.operations.base import Plan
 from brokers.operations.replay import BYTES, SECONDS, KeepHistory, ReplayKind
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.views.base import QueueView
 from brokers.views.download import body_as_file
 from brokers.views.fields import read_moment, read_position, searched, shown_moment, whole
@@ -66,6 +67,7 @@ class QueueHistoryView(QueueView):
             return self.show(unkept=True, **about)
         return self.show(
             history=page,
+            search_gaps=describe_search_gaps(page.search_gaps),
             rows=[{**row, "fate": end(row)} for row in with_briefs(page.messages, self.key[1])],
             stretches=stretches,
             most=max((stretch.published for stretch in stretches), default=0),

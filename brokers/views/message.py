@@ -10,6 +10,7 @@ from typing import Any, Final
 from brokers.adapters.messages import Message
 from brokers.models import MessageSchema
 from brokers.shared.bounded_json import as_json
+from brokers.shared.json_text import highlight_json
 from brokers.shared.message_body import Body, Reading, read
 from brokers.templatetags.mq import readable
 
@@ -35,6 +36,12 @@ class Shown:
     properties: Mapping[str, Any]
     headers: Mapping[str, Any]
     deaths: str
+
+    @property
+    def formatted_body(self) -> str:
+        """The text of the body; for JSON, escaped HTML with syntax highlighting."""
+        text = self.body.text or ""
+        return highlight_json(text) if self.body.is_json else text
 
 
 def shown(rows: Sequence[Message], queue: str) -> list[Shown]:

@@ -11,6 +11,7 @@ from django.shortcuts import redirect
 
 from brokers.adapters.dead_letters import EVERYTHING, Chosen, MessagePage
 from brokers.live.watcher import state_of
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.views.base import QueueView
 from brokers.views.download import body_as_file
 from brokers.views.fields import read_position, searched
@@ -57,7 +58,13 @@ class MessagesView(QueueView):
         if adapter.messages().takes:
             whole = shown(messages, self.key[1])
             rows = [{**row, "message": message} for row, message in zip(rows, whole, strict=True)]
-        return self.show(rows=rows, onward=found.onward, end=found.end, first=first)
+        return self.show(
+            rows=rows,
+            onward=found.onward,
+            end=found.end,
+            first=first,
+            search_gaps=describe_search_gaps(found.search_gaps),
+        )
 
 
 class TakenMessagesView(MessagesView):

@@ -21,6 +21,7 @@ from brokers.operations.publish import PublishMessage
 from brokers.operations.queues import DeclareQueue, DeleteQueue, Purge, TransferLeaders
 from brokers.operations.replay import read_headers
 from brokers.operations.to_quorum import ToQuorum
+from brokers.shared.editable_body import normalize_newlines
 from brokers.shared.naming import NameConverter, queue_name
 from brokers.views.act import ActView, Unasked
 from brokers.views.fields import LONGEST, whole
@@ -192,7 +193,7 @@ class PublishView(QueueActView):
     def params(self, form: QueryDict) -> dict[str, Any]:
         if "payload" not in form:
             raise Unasked
-        payload = form.get("payload", "")
+        payload = normalize_newlines(form.get("payload", ""))
         if len(payload) > TYPED:
             raise ValueError(_("A body of at most %s KiB can be typed here.") % (TYPED // 1024))
         return {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from time import monotonic
@@ -24,6 +25,7 @@ from brokers.live.state import State
 from brokers.live.watcher import state_of
 from brokers.models import Event
 from brokers.operations import counted, operations_of
+from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import VIEW
 from brokers.shared.naming import queue_name
 from brokers.views import navigation
@@ -184,6 +186,7 @@ LOOK_FOR: Final = 1.0
 """Seconds that one answer searches; the page shows what was found and asks for the rest."""
 AT_ONCE: Final = 50
 """Messages of one answer, about. Further ones are shown when somebody asks for them."""
+MAX_NAMED_QUEUES: Final = 10
 
 
 class MessageSearchView(ClusterView):
@@ -203,13 +206,16 @@ class MessageSearchView(ClusterView):
             return render(request, "search/messages.html", context | {"trouble": str(error)}, status=400)
         if text:
             try:
-                histories = self.cluster.adapter().histories()
-                kept = state_of(self.cluster).queues.copy() if histories is None else histories.kept()
+                queues, without_history = self._queues()
             except ClusterError as error:
                 return render(request, "search/messages.html", context | {"trouble": str(error)}, status=503)
-            queues = sorted(key for key in kept if self.cluster.readable.has(*key))
             at = bisect_left(queues, (form.get("vhost", ""), form.get("name", "")))
-            context |= self._look(text, queues, at, before)
+            context |= self._look(text, queues, at, before, is_incomplete="incomplete" in form)
+            context["searches_histories"] = self.cluster.adapter().histories() is not None
+            context["without_history"] = len(without_history)
+            context["without_history_names"] = [
+                queue_name(*key) for key in without_history[:MAX_NAMED_QUEUES]
+            ]
         template = "search/_messages.html" if "name" in form and self.in_dialog else "search/messages.html"
         return render(request, template, context)
 
@@ -217,33 +223,68 @@ class MessageSearchView(ClusterView):
         if self.request.GET.get("search", "").strip():
             super().audit_message_access()
 
-    def _look(self, text: str, queues: list[QueueKey], at: int, before: int | None) -> dict[str, Any]:
-        """What is found from a queue on, in it before a position; and where to go on."""
+    def _queues(self) -> tuple[list[QueueKey], list[QueueKey]]:
+        """Return the readable queues that can be searched, and those that cannot because they have no history."""
+        histories, state = self.cluster.adapter().histories(), state_of(self.cluster)
+        known = state.queues.copy()
+        if histories is None:
+            if state.lost is not None and not known:
+                raise ClusterError(
+                    _("The cluster is unreachable, so no queue was searched. Try again later.")
+                )
+            searchable = set(known)
+        else:
+            searchable = set(histories.kept())
+            history_streams = {(key[0], histories.place(key)) for key in searchable}
+            known = {key: queue for key, queue in known.items() if key not in history_streams}
+            searchable |= {key for key, queue in known.items() if queue.type == "stream"}
+        readable = sorted(key for key in {*known, *searchable} if self.cluster.readable.has(*key))
+        return [key for key in readable if key in searchable], [
+            key for key in readable if key not in searchable
+        ]
+
+    def _look(
+        self, text: str, queues: list[QueueKey], at: int, before: int | None, *, is_incomplete: bool
+    ) -> dict[str, Any]:
+        """Search from ``queues[at]`` on, starting before position ``before``, and return the template context.
+
+        ``is_incomplete`` means that an earlier request of this search skipped a queue or a message.
+        """
         retained = self.cluster.adapter().retained()
         wanted = MessageOutcome(search=text)
         until = monotonic() + LOOK_FOR
         rows: list[dict[str, Any]] = []
         troubles: list[str] = []
+        gaps: dict[QueueKey, Counter[str]] = defaultdict(Counter)
         while at < len(queues) and len(rows) < AT_ONCE and monotonic() < until:
             key = queues[at]
             try:
                 page = retained.page(key, first=None, at=None, count=AT_ONCE, before=before, fate=wanted)
             except ClusterError as error:
-                troubles.append(f"{queue_name(*key)}: {error}")
+                troubles.append(
+                    _("%(queue)s was not searched: %(error)s") % {"queue": queue_name(*key), "error": error}
+                )
                 at, before = at + 1, None
                 continue
+            gaps[key].update(page.search_gaps)
             place = {"vhost": key[0], "name": key[1], "queue": queue_name(*key)}
             found = with_briefs(page.messages[::-1], key[1])
             rows += [{**row, **place, "fate": end(row)} for row in found]
             at, before = (at, page.first) if page.first > page.oldest else (at + 1, None)
+        for key, counts in gaps.items():
+            troubles += [f"{queue_name(*key)}: {sentence}" for sentence in describe_search_gaps(counts)]
+        is_incomplete |= bool(troubles)
         onward = ""
         if at < len(queues):
             vhost, name = queues[at]
             asked = {"search": text, "vhost": vhost, "name": name}
+            if is_incomplete:
+                asked["incomplete"] = "1"
             onward = urlencode(asked if before is None else {**asked, "before": before})
         return {
             "rows": rows,
             "troubles": troubles,
+            "is_incomplete": is_incomplete,
             "onward": onward,
             "looked": at,
             "all": len(queues),

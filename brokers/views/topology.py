@@ -23,6 +23,7 @@ from brokers.live.state import State
 from brokers.live.table import Column, Table
 from brokers.live.watcher import state_of
 from brokers.shared.authorization import VIEW
+from brokers.shared.json_text import InexactNumber, exact_float
 from brokers.views.listing import ListingPage, column
 
 EVERY = 4.0
@@ -146,7 +147,9 @@ def headers_of(text: str) -> Mapping[str, object]:
         if not colon or not name.strip():
             raise ValueError(_("Each line is written name: value, not %.60s") % line)
         try:
-            read = json.loads(value)
+            read = json.loads(value, parse_float=exact_float)
+        except InexactNumber:
+            raise
         except (ValueError, RecursionError):
             read = value.strip()
         found[name.strip()] = read if isinstance(read, str | int | float | bool) else value.strip()

@@ -241,7 +241,7 @@ def test_a_body_larger_than_any_answer_is_read_in_pieces(cluster: Cluster) -> No
     for node in cluster.names:
         piece = call(cluster, "body", "dead8", node=node, position=1, **{"from": len(body) - 3})
         assert piece == {"data": base64.b64encode(body[-3:]).decode(), "bytes": len(body)}
-    assert port.dead_letters().count(("/", "dead8"), Chosen(2)) == (2, 6 + len(body))
+    assert port.dead_letters().count(("/", "dead8"), Chosen(2)) == (2, 6 + len(body), {})
 
 
 def test_queues_that_drop_repeated_messages_take_them_again(cluster: Cluster) -> None:

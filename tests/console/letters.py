@@ -17,6 +17,7 @@ from brokers.adapters.dead_letters import (
     Message,
     MessagePage,
     Onward,
+    SelectionSize,
 )
 
 KEY = ("/", "orders.dead")
@@ -92,9 +93,9 @@ class FakeLetters(DeadLetters):
         onward = found[count]["position"] if len(found) > count else None
         return MessagePage(found[:count], onward, max(self.messages, default=0) + 1)
 
-    def count(self, queue: QueueKey, chosen: Chosen) -> tuple[int, int]:
+    def count(self, queue: QueueKey, chosen: Chosen) -> SelectionSize:
         found = self._chosen(chosen, 0)
-        return len(found), sum(message["payload_bytes"] for message in found)
+        return SelectionSize(len(found), sum(message["payload_bytes"] for message in found), {})
 
     def redrive(
         self,

@@ -8,6 +8,7 @@ from html import unescape
 
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client
+from django.utils.html import strip_tags
 
 from brokers.models import Cluster, MessageSchema
 from tests.console.fake import FakeCluster, queue
@@ -30,7 +31,7 @@ def test_bodies_are_read_by_the_schema_of_their_queue(
     schema = {"format": "avro", "queues": "orders.*", "text": AS_AVRO.definition.decode()}
     assert "can't be read" in unescape(admin.post(ADD, schema | {"text": "{}"}).content.decode())
     assert admin.post(ADD, schema).status_code == 302
-    assert '"who": "Zoë"' in unescape(admin.get(f"{MESSAGES}0/").content.decode())
+    assert '"who": "Zoë"' in unescape(strip_tags(admin.get(f"{MESSAGES}0/").content.decode()))
     assert '"who": "Zoë"' in unescape(admin.get(MESSAGES).content.decode())
     assert "Zoë" not in admin.get(MESSAGES.replace("orders.eu", "else")).content.decode()
 

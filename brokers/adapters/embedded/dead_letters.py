@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from brokers.adapters.dead_letters import (
     Groups,
     MessagePage,
     Onward,
+    SelectionSize,
 )
 from brokers.adapters.embedded.calls import ControlCalls, named
 from brokers.adapters.embedded.texts import translatable
@@ -48,17 +50,19 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
     def page(self, queue: QueueKey, chosen: Chosen, first: int, count: int, max_bytes: int) -> MessagePage:
         params = {**named(queue), **selection(chosen, first), "count": count, "max_bytes": max_bytes}
         found = self._call("browse", params, TIMEOUT)
-        return MessagePage(found["messages"], found["next"], found["end"])
+        return message_page(found)
 
-    def count(self, queue: QueueKey, chosen: Chosen) -> tuple[int, int]:
+    def count(self, queue: QueueKey, chosen: Chosen) -> SelectionSize:
         count = size = 0
+        gaps: Counter[str] = Counter()
         at: int | None = 0
         while at is not None:
             found = self._call("browse_count", {**named(queue), **selection(chosen, at)}, TIMEOUT)
             count += found["count"]
             size += found["bytes"]
+            gaps.update(found.get("search_gaps", {}))
             at = found["next"]
-        return count, size
+        return SelectionSize(count, size, dict(gaps))
 
     def end_of_oldest(self, queue: QueueKey, chosen: Chosen, count: int) -> int:
         at = 0
@@ -107,6 +111,11 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
     def discard(self, queue: QueueKey, run: str, chosen: Chosen, first: int, count: int) -> Done:
         params = {**named(queue), **selection(chosen, first), "run": run, "count": count}
         return _done(self._call("discard", params, TIMEOUT))
+
+
+def message_page(answer: Mapping[str, Any]) -> MessagePage:
+    """Convert the answer to ``browse``. During a rolling upgrade, older nodes do not send ``search_gaps``."""
+    return MessagePage(answer["messages"], answer["next"], answer["end"], answer.get("search_gaps", {}))
 
 
 def selection(chosen: Chosen, first: int) -> dict[str, Any]:

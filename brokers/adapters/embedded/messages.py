@@ -10,7 +10,7 @@ from brokers.adapters.base import QueueKey
 from brokers.adapters.content import DELAYED, SourceKey
 from brokers.adapters.dead_letters import Chosen, Done
 from brokers.adapters.embedded.calls import ControlCalls, named
-from brokers.adapters.embedded.dead_letters import selection
+from brokers.adapters.embedded.dead_letters import message_page, selection
 from brokers.adapters.messages import MAX_SHOWN, MessagePage, Messages, PublishResult, Waiting
 
 TIMEOUT: Final = 20.0
@@ -37,7 +37,7 @@ class EmbeddedMessages(ControlCalls, Messages):
             "ready_only": ready_only,
         }
         found = self._call("browse", params, timeout=TIMEOUT)
-        return MessagePage(found["messages"], found["next"], found["end"])
+        return message_page(found)
 
     def body(self, queue: SourceKey, position: int) -> Iterator[bytes]:
         params = {**named(queue), "position": position}
@@ -61,7 +61,7 @@ class EmbeddedMessages(ControlCalls, Messages):
             "max_bytes": max_bytes,
         }
         found = self._call("browse", params, timeout=TIMEOUT)
-        return MessagePage(found["messages"], found["next"], found["end"])
+        return message_page(found)
 
     def let_go(self, exchange: QueueKey, chosen: Chosen, first: int, count: int, *, discard: bool) -> Done:
         params = {**named(exchange), **selection(chosen, first), "count": count, "discard": discard}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any, Final
@@ -45,7 +46,8 @@ class EmbeddedRetained(ControlCalls, Retained):
                 params["before"] = before
         found = self._call("history", params, timeout=TIMEOUT)
         return History(
-            *(found[name] for name in ("oldest", "end", "first", "next", "messages", "complete")),
+            **{name: found[name] for name in ("oldest", "end", "first", "next", "messages", "complete")},
+            search_gaps=found.get("search_gaps", {}),
         )
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
@@ -70,6 +72,7 @@ class EmbeddedRetained(ControlCalls, Retained):
         }
         found = self._call("replay_plan", {**params, "preview": preview}, timeout=TIMEOUT)
         first, count, size, messages = found["first"], found["count"], found["bytes"], found["messages"]
+        gaps = Counter(found.get("search_gaps", {}))
         # The stretch is fixed by the first answer: what is published meanwhile is not counted.
         params |= {"first": first, "end": found["end"], "since": None, "until": None}
         while found["counted_to"] < params["end"]:
@@ -78,7 +81,8 @@ class EmbeddedRetained(ControlCalls, Retained):
             count += found["count"]
             size += found["bytes"]
             messages += found["messages"]
-        return Found(first, params["end"], found["oldest"], count, size, messages)
+            gaps.update(found.get("search_gaps", {}))
+        return Found(first, params["end"], found["oldest"], count, size, messages, dict(gaps))
 
     def replay(
         self,

@@ -164,6 +164,11 @@ class Consumption:
         return delivery
 
     @property
+    def unread(self) -> int:
+        """The number of messages that are still ready of those that the queue had at the start."""
+        return min(self.ready - self.taken, self._client.count(self._queue)[0] + len(self._client.waiting))
+
+    @property
     def lives(self) -> bool:
         """Whether what was taken is still ours, for some time: a broker takes back what was held for too long, or
         when a queue's leader has changed, and hands it out again."""

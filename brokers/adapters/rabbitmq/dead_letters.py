@@ -30,6 +30,7 @@ from brokers.adapters.dead_letters import (
     Message,
     MessagePage,
     Onward,
+    SelectionSize,
 )
 from brokers.adapters.rabbitmq import browse
 from brokers.adapters.rabbitmq.consume import Consumption, LookRefused, care
@@ -132,13 +133,14 @@ class RabbitMQDeadLetters(DeadLetters):
         walk.onward = following.onward if following is not None else None
         if following is None:
             self._let_go()
-        return MessagePage([letter.row(max_bytes) for letter in found], walk.onward, EVERYTHING)
+        rows = [letter.row(max_bytes) for letter in found]
+        return MessagePage(rows, walk.onward, EVERYTHING, walk.pop_search_gaps())
 
-    def count(self, queue: QueueKey, chosen: Chosen) -> tuple[int, int]:
+    def count(self, queue: QueueKey, chosen: Chosen) -> SelectionSize:
         walk = self._begin("count", queue, chosen)
         sizes = [len(letter.delivery.body) for letter in iter(walk.take, None)]
         self._let_go()
-        return len(sizes), sum(sizes)
+        return SelectionSize(len(sizes), sum(sizes), walk.pop_search_gaps())
 
     def redrive(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from functools import partial
@@ -85,15 +86,20 @@ class RabbitMQRetained(Retained):
         if fate and (fate.outcome or fate.consumer):
             raise Refused(_("RabbitMQ does not tell what became of a message, or who had it"))
         search = MessageSearch.parse(fate.search if fate else "")
+        wanted = HistoryFilter(search=search)
+        gaps: dict[int, str] = {}
         with self._open(queue) as stream:
             if at is not None:
                 first = stream.since([int(at)])[0]
             if search and first is None:
-                start, end, found = _newest(stream, HistoryFilter(search=search), before, count)
+                start, end, found = _newest(stream, wanted, before, count, gaps)
             else:
-                start = max(stream.end - count if first is None else first, stream.first)
-                start, end, found = _from(stream, HistoryFilter(search=search), min(start, stream.end), count)
-            return History(stream.first, stream.end, start, end, _rows(stream, found, LISTED))
+                start = min(max(stream.end - count if first is None else first, stream.first), stream.end)
+                end = stream.end if search else min(stream.end, start + count)
+                end, found = _scan(stream, wanted, range(start, end), count, gaps)
+            counts = Counter(gap for position, gap in gaps.items() if start <= position < end)
+            rows = _rows(stream, found, LISTED)
+            return History(stream.first, stream.end, start, end, rows, search_gaps=dict(counts))
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         with self._open(queue) as stream:
@@ -148,11 +154,15 @@ class RabbitMQRetained(Retained):
                     % {"count": f"{end - first:,}", "most": f"{COUNTED:,}"}
                 )
             count, size, shown = 0, 0, []
+            gaps: Counter[str] = Counter()
             for one in stream.read(first, end):
-                if wanted.matches(one.route, one.header, one.body):
+                is_match, gap = wanted.examine(one.route, one.header, one.body)
+                if gap is not None:
+                    gaps[gap] += 1
+                if is_match:
                     count, size = count + 1, size + len(one.body)
                     shown += [one] if count <= preview else []
-            return Found(first, end, stream.first, count, size, _rows(stream, shown, LISTED))
+            return Found(first, end, stream.first, count, size, _rows(stream, shown, LISTED), dict(gaps))
 
     # -- replay: there is no node that does it, so what names one is not looked at -----------------------
 
@@ -197,30 +207,42 @@ def _filter(selection: Selection) -> HistoryFilter:
         raise Refused(str(error)) from error
 
 
-def _from(stream: Stream, wanted: HistoryFilter, first: int, count: int) -> tuple[int, int, list[Written]]:
-    """The next ``count`` ones that are meant, and from where to where was looked for them."""
-    found: list[Written] = []
-    until = time.monotonic() + LOOK_FOR
-    end = stream.end if wanted.search else min(stream.end, first + count)
-    with closing(stream.read(first, end)) as messages:
-        for one in messages:
-            if wanted.matches(one.route, one.header, one.body):
-                found.append(one)
-            if len(found) >= count or time.monotonic() > until:
-                return first, one.position + 1, found
-    return first, end, found
+def _scan(
+    stream: Stream, wanted: HistoryFilter, positions: range, count: int, gaps: dict[int, str]
+) -> tuple[int, list[Written]]:
+    """Return the position reached and the matching messages. Stop after ``count`` matches or ``LOOK_FOR``.
+
+    ``gaps`` receives the position and the ``SearchGap`` of each message that was not fully searched.
+    """
+    matches: list[Written] = []
+    deadline = time.monotonic() + LOOK_FOR
+    with closing(stream.read(positions.start, positions.stop)) as messages:
+        for message in messages:
+            is_match, gap = wanted.examine(message.route, message.header, message.body)
+            if is_match:
+                matches.append(message)
+            elif gap is not None:
+                gaps[message.position] = gap
+            if len(matches) >= count or time.monotonic() > deadline:
+                return message.position + 1, matches
+    return positions.stop, matches
 
 
 def _newest(
-    stream: Stream, wanted: HistoryFilter, before: int | None, count: int
+    stream: Stream, wanted: HistoryFilter, before: int | None, count: int, gaps: dict[int, str]
 ) -> tuple[int, int, list[Written]]:
     """The last ``count`` ones that are meant, before a position; and from where to where was looked for them."""
     end = first = stream.end if before is None else max(stream.first, min(before, stream.end))
     found: list[Written] = []
     until = time.monotonic() + LOOK_FOR
-    while first > stream.first and len(found) < count and time.monotonic() < until:
-        start = max(stream.first, first - SEARCHED)
-        some = [one for one in stream.read(start, first) if wanted.matches(one.route, one.header, one.body)]
+    chunk = SEARCHED
+    while first > stream.first and len(found) < count and (first == end or time.monotonic() < until):
+        start = max(stream.first, first - chunk)
+        reached, some = _scan(stream, wanted, range(start, first), chunk, gaps)
+        if reached < first:
+            # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.
+            chunk = max(1, min((reached - start) // 2, chunk // 8))
+            continue
         found, first = some + found, start
     if len(found) > count:
         found = found[-count:]

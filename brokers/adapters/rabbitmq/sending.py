@@ -112,7 +112,7 @@ class Republisher:
             return 0
         if order.edit is not None:
             try:
-                header, body = edited(order.edit, headers, body)
+                header, body = edited(order.edit, header, body)
             except ControlError as error:
                 raise Refused(error.text) from error
         header = as_user(header, len(body), self._user)

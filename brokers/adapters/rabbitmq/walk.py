@@ -9,6 +9,7 @@ from brokers.adapters.dead_letters import Chosen
 from brokers.adapters.rabbitmq.consume import Consumption
 from brokers.adapters.rabbitmq.dead_letter_identity import QueueEnd, TakenMessage, mark_of
 from brokers.engine.core.model.message_search import MessageSearch
+from brokers.engine.core.model.searchable_body import SearchGap
 from brokers.shared.translatable import gettext as _
 
 
@@ -32,6 +33,7 @@ class Walk:
         self._end = QueueEnd.parse(chosen.until)
         self._left = None if chosen.positions is None else set(chosen.positions)
         self._ahead: list[TakenMessage] = []
+        self._gaps: Counter[str] = Counter()
 
     def take(self) -> TakenMessage | None:
         """The next one, None when there are no more."""
@@ -40,6 +42,8 @@ class Walk:
         while self._left is None or self._left:
             letter = self.taking.next()
             if letter is None:
+                if self._search and (unread := self.taking.unread):
+                    self._gaps[SearchGap.NOT_READ] = unread
                 break
             if self._mark in letter.delivery.header:
                 self.came_back += 1
@@ -64,11 +68,17 @@ class Walk:
             size -= len(letter.delivery.body)
         return found
 
+    def pop_search_gaps(self) -> dict[str, int]:
+        """Return the number of messages not fully searched since the last call, by ``SearchGap``."""
+        gaps, self._gaps = self._gaps, Counter()
+        return dict(gaps)
+
     def skip_to(self, onward: int) -> bool:
         """Go on from a message (see ``TakenMessage.onward``); whether it is there, with no more before it."""
         place, known_by = TakenMessage.parse(onward)
         while (letter := self.peek()) is not None and letter.place <= place:
             if TakenMessage.parse(letter.onward)[1] == known_by:
+                self._gaps.clear()  # earlier pages have reported these
                 return True
             self.take()
         return False
@@ -102,5 +112,11 @@ class Walk:
             (self._left is None or letter.position in self._left)
             and (not chosen.groups or letter.cause.identity in chosen.groups)
             and self._end.after(letter)
-            and self._search.matches(letter.route, letter.delivery.header, letter.delivery.body)
+            and self._matches_search(letter)
         )
+
+    def _matches_search(self, letter: TakenMessage) -> bool:
+        is_match, gap = self._search.examine(letter.route, letter.delivery.header, letter.delivery.body)
+        if gap is not None:
+            self._gaps[gap] += 1
+        return is_match

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, field
 from time import perf_counter
@@ -14,6 +15,7 @@ from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model.delayed import delay_of
 from brokers.engine.core.model.message_search import MessageSearch
+from brokers.engine.core.model.searchable_body import needs_decoding
 from brokers.engine.core.model.topology import DELAY_QUEUE
 from brokers.engine.node.calls import Api, Led, at_leader
 from brokers.engine.node.causes import cause_of, words_of
@@ -66,13 +68,17 @@ class BrowseSelection:
             search(params),
         )
 
-    async def has(self, message: Kept) -> bool:
-        """Whether the message, whose position is meant, is found, and of one of the groups."""
-        if self.search and len(message.body) > AT_ONCE:
-            found = await asyncio.to_thread(self.search.matches, *message[2:])
+    async def has(self, message: Kept, gaps: Counter[str] | None = None) -> bool:
+        """Return whether a message matches the search and the groups. Count an incomplete search in ``gaps``."""
+        if self.search and (len(message.body) > AT_ONCE or needs_decoding(message.header)):
+            is_match, gap = await asyncio.to_thread(self.search.examine, *message[2:])
         else:
-            found = self.search.matches(*message[2:])
-        return found and (not self.groups or cause_of(*message[2:]).identity in self.groups)
+            is_match, gap = self.search.examine(*message[2:])
+        if not (is_match or gap) or (self.groups and cause_of(*message[2:]).identity not in self.groups):
+            return False
+        if gap is not None and gaps is not None:
+            gaps[gap] += 1
+        return is_match
 
 
 async def scan(replica: QueueReplica, selection: BrowseSelection) -> AsyncIterator[Kept]:
@@ -128,6 +134,7 @@ class BrowseApi(Api):
         ready_only = flag(params, "ready_only", False)
         replica, held = queue.replica, queue.leader.dispatcher.held
         rows: list[Message] = []
+        gaps: Counter[str] = Counter()
         size = scanned = 0
         onward: int | None = None
         began = perf_counter()
@@ -137,7 +144,7 @@ class BrowseApi(Api):
             if len(rows) >= count or size >= MAX_BODY or scanned > MAX_SCAN or late:
                 onward = message.position
                 break
-            if (ready_only and message.position in held) or not await selection.has(message):
+            if (ready_only and message.position in held) or not await selection.has(message, gaps):
                 continue
             cause = cause_of(*message[2:])
             headers = decode_properties(message.header).headers or {}
@@ -155,21 +162,22 @@ class BrowseApi(Api):
                 row["due"] = (message.stamp + delay_of(row["headers"])) / 1000
             size += len(row["payload"])
             rows.append(row)
-        return {"messages": rows, "next": onward, "end": replica.state.next_position}
+        return {"messages": rows, "next": onward, "end": replica.state.next_position, "search_gaps": gaps}
 
     @at_leader
-    async def do_browse_count(self, params: Params, queue: Led) -> dict[str, int | None]:
+    async def do_browse_count(self, params: Params, queue: Led) -> dict[str, Any]:
         """How many messages a selection has and the bytes of their bodies, as far as one answer gets, or up to
         ``count`` of them.
         """
         selection = BrowseSelection.parse(params)
         most = None if params.get("count") is None else number(params, "count", low=1)
         count = size = 0
+        gaps: Counter[str] = Counter()
         began = perf_counter()
         async for message in scan(queue.replica, selection):
-            if await selection.has(message):
+            if await selection.has(message, gaps):
                 count += 1
                 size += len(message.body)
             if count == most or perf_counter() - began > LOOK_FOR:
-                return {"count": count, "bytes": size, "next": message.position + 1}
-        return {"count": count, "bytes": size, "next": None}
+                return {"count": count, "bytes": size, "next": message.position + 1, "search_gaps": gaps}
+        return {"count": count, "bytes": size, "next": None, "search_gaps": gaps}

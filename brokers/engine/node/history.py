@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -23,7 +23,7 @@ from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model.budget import WorkBudget
 from brokers.engine.core.model.entries import EntryMessages, split
 from brokers.engine.core.model.intervals import runs
-from brokers.engine.core.model.message_search import MessageSearch, as_text
+from brokers.engine.core.model.message_search import NO_MATCH, MessageSearch, SearchResult, as_text
 from brokers.engine.core.model.queue_state import QueueState
 from brokers.engine.core.model.topic import TopicTrie
 from brokers.engine.core.session import stream
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 PASS_OVER = 1.0
 """Seconds that a finder passes over messages. Then it says of one that it may be meant, so that whoever looks can
 stop and go on from there."""
+MAX_ENTRY_SEARCH_S = 0.25
+"""One log entry can hold thousands of compressed bodies. After this time its search resumes in another step."""
 
 
 class Finder:
@@ -136,10 +138,16 @@ class HistoryFilter:
 
     def matches(self, route: bytes, header: bytes, body: bytes) -> bool:
         """Whether a message is meant."""
+        return self.examine(route, header, body).is_match
+
+    def examine(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
+        """Apply the filter to one message; see ``MessageSearch.examine``."""
         if self.routing_key and not self._pattern.match(split_route(route)[1:], WorkBudget()):
-            return False
-        if not self.search.matches(route, header, body):
-            return False
+            return NO_MATCH
+        result = self.search.examine(route, header, body)
+        return result if result == NO_MATCH or self._has_headers(header) else NO_MATCH
+
+    def _has_headers(self, header: bytes) -> bool:
         if not self.headers:
             return True
         given = decode_properties(header).headers or {}
@@ -170,9 +178,18 @@ class HistoryScan:
     """Goes through retained messages from ``position`` on, in order, up to ``end``.
 
     ``position``: all before it has been looked at. ``gone``: how many were let go before they were reached.
+    ``gaps``, if given, receives the position and the ``SearchGap`` of each message that was not fully searched.
     """
 
-    def __init__(self, replica: QueueReplica, first: int, end: int, wanted: HistoryFilter) -> None:
+    def __init__(
+        self,
+        replica: QueueReplica,
+        first: int,
+        end: int,
+        wanted: HistoryFilter,
+        gaps: dict[int, str] | None = None,
+    ) -> None:
+        self._gaps = gaps
         self.position = first
         self.end = end
         self.gone = 0
@@ -203,11 +220,19 @@ class HistoryScan:
         messages = self._replica.read(entry)
 
         def meant() -> list[Kept]:
-            return [
-                Kept(base + place, messages.stamp, *message)
-                for place, message in self._finder.pick(messages, first - base, end - base)
-                if self._filter.matches(*message)
-            ]
+            nonlocal end
+            matches = []
+            deadline = perf_counter() + MAX_ENTRY_SEARCH_S
+            for place, message in self._finder.pick(messages, first - base, end - base):
+                is_match, gap = self._filter.examine(*message)
+                if is_match:
+                    matches.append(Kept(base + place, messages.stamp, *message))
+                elif gap is not None and self._gaps is not None:
+                    self._gaps[base + place] = gap
+                if self._filter.search and perf_counter() > deadline:
+                    end = base + place + 1
+                    break
+            return matches
 
         def beside() -> list[Kept]:
             began = thread_time()
@@ -254,8 +279,9 @@ class HistoryApi(Api):
         backwards = wanted is not None and params.get("at") is None and params.get("first") is None
         first = self._first(replica, params, count)
         end = min(first + count, state.next_position)
+        gaps: dict[int, str] = {}
         if wanted is not None:
-            looked = await self._look(replica, wanted, params, count, None if backwards else first)
+            looked = await self._look(replica, wanted, params, count, None if backwards else first, gaps)
             positions, first, end = looked
         else:
             positions = list(range(first, end))
@@ -267,6 +293,7 @@ class HistoryApi(Api):
             "next": end,
             "complete": complete,
             "messages": rows,
+            "search_gaps": Counter(gap for position, gap in gaps.items() if first <= position < end),
         }
 
     @staticmethod
@@ -308,7 +335,13 @@ class HistoryApi(Api):
         return {"buckets": await _buckets(queue.replica)}
 
     async def _look(
-        self, replica: QueueReplica, wanted: Wanted, params: Params, count: int, first: int | None
+        self,
+        replica: QueueReplica,
+        wanted: Wanted,
+        params: Params,
+        count: int,
+        first: int | None,
+        gaps: dict[int, str],
     ) -> tuple[list[int], int, int]:
         """Up to ``count`` positions of messages that are ``wanted``, and between which all were looked at.
 
@@ -321,33 +354,47 @@ class HistoryApi(Api):
         if first is not None:
             at = first
             while at < high and len(found) < count and perf_counter() - began < LOOK_FOR:
-                found += await self._matching(replica, wanted, at, min(at + chunk, high))
-                at = min(at + chunk, high)
+                matches, at = await self._matching(replica, wanted, at, min(at + chunk, high), gaps)
+                found += matches
                 chunk, looked = _next_chunk(chunk, looked)
             if len(found) > count:
                 at = found[count]
             return found[:count], first, at
         end = at = min(high, number(params, "before", high, low=0))
-        while at > low and len(found) < count and perf_counter() - began < LOOK_FOR:
-            found = await self._matching(replica, wanted, max(low, at - chunk), at) + found
-            at = max(low, at - chunk)
+        while at > low and len(found) < count and (at == end or perf_counter() - began < LOOK_FOR):
+            start = max(low, at - chunk)
+            matches, reached = await self._matching(replica, wanted, start, at, gaps)
+            if reached < at:
+                # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.
+                chunk = max(1, min((reached - start) // 2, chunk // 8))
+                continue
+            found, at = matches + found, start
             chunk, looked = _next_chunk(chunk, looked)
         if len(found) > count:
             found = found[-count:]
             at = found[0]
         return found, min(at, end), end
 
-    async def _matching(self, replica: QueueReplica, wanted: Wanted, first: int, end: int) -> list[int]:
+    async def _matching(
+        self, replica: QueueReplica, wanted: Wanted, first: int, end: int, gaps: dict[int, str]
+    ) -> tuple[list[int], int]:
+        """Return the matching positions, and the position reached: less than ``end`` if the time ran out."""
         positions: Iterable[int] = range(first, end)
         if wanted.search:
-            walk = HistoryScan(replica, first, end, HistoryFilter(search=wanted.search))
-            positions = [message.position async for found in walk.entries() for message in found]
-            if not positions or not (wanted.outcome or wanted.consumer):
-                return list(positions)
+            walk = HistoryScan(replica, first, end, HistoryFilter(search=wanted.search), gaps)
+            deadline = perf_counter() + LOOK_FOR
+            positions = matches = list[int]()
+            async for messages in walk.entries():
+                matches += [message.position for message in messages]
+                if perf_counter() > deadline:
+                    end = walk.position
+                    break
+            if not matches or not (wanted.outcome or wanted.consumer):
+                return matches, end
         traces = await self._traces.read(replica, first, end)
         outcomes = self._outcomes(replica)
         await asyncio.sleep(0)
-        return [position for position in positions if wanted.matches(outcomes, traces, position)]
+        return [position for position in positions if wanted.matches(outcomes, traces, position)], end
 
     async def _rows(
         self, replica: QueueReplica, positions: list[int], shown: int

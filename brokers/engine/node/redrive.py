@@ -25,9 +25,10 @@ from brokers.engine.control.protocol import (
     too_busy,
 )
 from brokers.engine.core.amqp.errors import WorkLimitExceeded
-from brokers.engine.core.amqp.properties import decode_properties, encode_header
+from brokers.engine.core.amqp.properties import HEADERS, decode_properties, encode_header, place_of
 from brokers.engine.core.amqp.routes import join_route, split_route
 from brokers.engine.core.amqp.table import encode_field
+from brokers.engine.core.amqp.table_edit import encode_edited_table
 from brokers.engine.core.model.consumers import ConsumerState
 from brokers.engine.core.model.death import annotate, long_field, published_again
 from brokers.engine.core.model.deduplication import TOLD_BY
@@ -295,7 +296,7 @@ class RedriveApi(Api):
         origin = origin_of(headers)
         header, body = message.header, message.body
         if order.edit is not None:
-            header, body = edited(order.edit, headers, body)
+            header, body = edited(order.edit, header, body)
             properties = decode_properties(header)
         header = marked(header, info.name, message.position, order.run, unsure=order.unsure)
         if order.exchange is None:
@@ -404,6 +405,7 @@ FROM, POSITION, RUN, DUPLICATE = (
 """Headers of a redriven message: queue and position it comes from, the run that sent it, and (true) that it
 may have been sent before."""
 _DEATHS = ("x-death", "x-first-death-", "x-last-death-")
+_EMPTY_TABLE = bytes(4)
 
 
 def marked(
@@ -434,17 +436,22 @@ def original(route: bytes, header: bytes, body: bytes) -> Message:
     return {**row, "group": cause_of(route, header, body).identity}
 
 
-def edited(edit: Mapping[str, Any], headers: Mapping[str, object], body: bytes) -> tuple[bytes, bytes]:
+def edited(edit: Mapping[str, Any], header: bytes, body: bytes) -> tuple[bytes, bytes]:
     """Header and body as an operator wrote them; without a ``payload`` the body stays as it was.
 
-    How the message died stays with it. Raises ControlError ``bad-params``.
+    The death headers are kept, and all headers keep their wire types. Raises ControlError ``bad-params``.
     """
     if edit.get("payload") is not None:
         body = payload_from(dict(edit))
     properties = properties_from(table(dict(edit), "properties", {}))
+    headers = decode_properties(header).headers or {}
     deaths = {name: value for name, value in headers.items() if name.startswith(_DEATHS)}
     own = {n: v for n, v in (properties.headers or {}).items() if not n.startswith(_DEATHS)}
     try:
-        return encode_header(replace(properties, headers={**own, **deaths}), len(body)), body
+        start = place_of(header, HEADERS)
+        fields = encode_edited_table({**own, **deaths}, _EMPTY_TABLE if start is None else header[start:])
+        template = encode_header(replace(properties, headers={}), len(body))
     except ValueError as error:
         raise bad_params(str(error)) from error
+    start = place_of(template, HEADERS) or 0
+    return template[:start] + fields + template[start + len(_EMPTY_TABLE) :], body

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from time import perf_counter
@@ -354,7 +355,8 @@ class ReplayApi(Api):
         first, end = _range(replica, params)
         begin = max(first, number(params, "from", first, low=0))
         preview = min(number(params, "preview", 0, low=0), MAX_PREVIEW)
-        count, size, shown, at = await _count(replica, (begin, end), wanted, preview)
+        gaps: dict[int, str] = {}
+        count, size, shown, at = await _count(replica, (begin, end), wanted, preview, gaps)
         return {
             "oldest": oldest(replica.state),
             "first": first,
@@ -363,6 +365,7 @@ class ReplayApi(Api):
             "count": count,
             "bytes": size,
             "messages": shown,
+            "search_gaps": Counter(gaps.values()),
         }
 
     @at_leader
@@ -424,11 +427,11 @@ class ReplayApi(Api):
 
 
 async def _count(
-    replica: QueueReplica, stretch: tuple[int, int], wanted: HistoryFilter, preview: int
+    replica: QueueReplica, stretch: tuple[int, int], wanted: HistoryFilter, preview: int, gaps: dict[int, str]
 ) -> tuple[int, int, list[Message], int]:
     """How many messages are meant, their bytes, the first ones, and up to where this was found out in time."""
     begin, end = stretch
-    walk = HistoryScan(replica, begin, end, wanted)
+    walk = HistoryScan(replica, begin, end, wanted, gaps)
     count = size = 0
     shown: list[Message] = []
     began = perf_counter()

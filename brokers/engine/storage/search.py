@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from operator import add
 
+from brokers.engine.core.model.searchable_body import MAX_DECLARATION_BYTES, decoding_hints
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.catalog import Catalog
 
@@ -57,13 +58,15 @@ def having(
     words: Sequence[bytes], read: Callable[[int, int], bytes], starts: Sequence[int], ends: Sequence[int]
 ) -> list[int]:
     """Which of the stretches that lie from ``starts`` to ``ends``, in order, have one of the words, which are in
-    lower case. ``read`` gives so many bytes from a place on.
+    lower case. ``read`` gives so many bytes from a place on. Stretches with a message whose body must be
+    decoded before it can be searched are always included.
     """
     found: set[int] = set()
-    overlap = max(map(len, words)) - 1
+    overlap = max(MAX_DECLARATION_BYTES, *map(len, words)) - 1
     for start in range(starts[0], ends[-1], PIECE):
-        data = read(min(PIECE + overlap, ends[-1] - start), start).lower()
-        for word in words:
+        raw = read(min(PIECE + overlap, ends[-1] - start), start)
+        data = raw.lower()
+        for word in (*words, *decoding_hints(raw)):
             at = data.find(word)
             while at >= 0:
                 nth = bisect_right(starts, start + at) - 1

@@ -68,7 +68,7 @@ def test_a_dead_letter_can_be_sent_on(route: bytes, header: bytes) -> None:
     check_header(marked(header, "q", 2**63 - 1, "run", unsure=True))
     original(route, header, b"body")
     headers = decode_properties(header).headers or {}
-    check_header(edited({"payload": "new"}, headers, b"body")[0])
+    check_header(edited({"payload": "new"}, header, b"body")[0])
     origin = origin_of(headers)
     with suppress(ValueError):
         if origin is not None:

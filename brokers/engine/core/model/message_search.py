@@ -3,10 +3,12 @@
 Every term has to be there. A bare one is looked for in all of a message: exchange, routing key, properties, headers
 and body; as whole words, so 4711 is not found in 47110. ``name=value`` is a property, a header or a field of a JSON
 body, however deep it lies. ``*`` stands for anything. ASCII letters are the same in upper and lower case.
+Bodies are decoded first (see ``searchable_body``).
 """
 
 from __future__ import annotations
 
+import codecs
 import json
 import re
 import struct
@@ -14,16 +16,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 from brokers.engine.core.amqp.properties import BasicProperties, decode_properties
 from brokers.engine.core.amqp.routes import split_route
+from brokers.engine.core.model.searchable_body import SearchGap, decode_body
 
 LONGEST: Final = 1000
 """Characters of a search."""
 MOST_NAMED: Final = 20
 """Terms with a name: each is looked for in all of a message's fields."""
-PARSED: Final = 256 << 10
+MAX_JSON_BYTES: Final = 256 << 10
 """Bytes of the largest body that is read as JSON; no fields are found in larger ones."""
 
 _TERM = re.compile(r'\s*(?:([\w.-]+)\s*=\s*)?("(?:[^"\\]|\\.)*"|[^\s"]+)')
@@ -41,6 +44,17 @@ _WORD = re.compile("[a-z0-9]")
 _GOES_ON = re.compile(rb"(?<!\\)[a-z0-9]\Z(?<!\\u[0-9a-f]{4})")
 """The end of a text with a word that goes on: of JSON, no line end and no letter written as a number."""
 _PROPERTIES = [field.name for field in fields(BasicProperties) if field.name != "headers"]
+
+
+class SearchResult(NamedTuple):
+    """The result for one message. ``gap`` is set only if it did not match and was not examined completely."""
+
+    is_match: bool
+    gap: SearchGap | None = None
+
+
+MATCH: Final = SearchResult(True)
+NO_MATCH: Final = SearchResult(False)
 
 
 @dataclass(frozen=True)
@@ -149,24 +163,33 @@ class MessageSearch:
         return max(known, key=lambda hints: (-len(hints), len(hints[0])), default=())
 
     def matches(self, route: bytes, header: bytes, body: bytes) -> bool:
-        """Whether a message is meant."""
+        """Return whether a message matches. Use ``examine`` for results that are shown to a user."""
+        return self.examine(route, header, body).is_match
+
+    def examine(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
+        """Search one message. This can decompress megabytes: do not call it on an event loop for such bodies."""
         if not self.terms:
-            return True
+            return MATCH
+        decoded = decode_body(header, body)
+        result = self._examine_decoded(route, header, decoded.data)
+        return result if result.is_match or decoded.gap is None else SearchResult(False, decoded.gap)
+
+    def _examine_decoded(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
         text = b"\0".join((route, header, body)).lower()
         if any(term.hints and not any(hint in text for hint in term.hints) for term in self.terms):
-            return False
+            return NO_MATCH
         named = [term for term in self.terms if term.name]
         bare = [term for term in self.terms if not term.name]
         if not all(term.is_in(text) for term in bare) or not _are_words(bare, route, header, body):
-            return False
+            return NO_MATCH
         if not named:
-            return True
+            return MATCH
         properties = decode_properties(header)
         given = dict(zip(("exchange", "routing_key"), split_route(route), strict=True))
         given |= {name: value for name in _PROPERTIES if (value := getattr(properties, name)) is not None}
         dashed = {name.replace("_", "-"): value for name, value in given.items()}
         left = [term for term in named if not term.is_field_of([given, dashed, properties.headers])]
-        return not left or _are_in_json(left, body)
+        return _examine_json(left, body) if left else MATCH
 
 
 def _may_have_no_text(part: str) -> bool:
@@ -237,14 +260,34 @@ def _texts(value: object) -> Iterator[bytes]:
             yield bytes(value)
 
 
-def _are_in_json(terms: list[Term], body: bytes) -> bool:
-    if len(body) > PARSED or body.lstrip()[:1] not in (b"{", b"["):
-        return False
+def _examine_json(terms: list[Term], body: bytes) -> SearchResult:
+    if body.removeprefix(codecs.BOM_UTF8).lstrip()[:1] not in (b"{", b"["):
+        return NO_MATCH
+    if len(body) > MAX_JSON_BYTES:
+        return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
     try:
-        content = json.loads(body)
-        return all(term.is_field_of(content) for term in terms)
-    except (ValueError, RecursionError):
-        return False
+        content = json.loads(body, parse_int=str, parse_float=_spellings, object_pairs_hook=_merge_duplicates)
+        return SearchResult(all(term.is_field_of(content) for term in terms))
+    except RecursionError:
+        return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
+    except ValueError:
+        return NO_MATCH
+
+
+def _spellings(number: str) -> list[str]:
+    """Return a number as written and in its shortest form, so that both 19.90 and 19.9 find 19.90."""
+    return [number, repr(float(number))]
+
+
+def _merge_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Keep every value of a duplicate key. A term matches a list if it matches any item."""
+    members = dict(pairs)
+    if len(members) == len(pairs):
+        return members
+    merged: dict[str, list[object]] = {}
+    for key, value in pairs:
+        merged.setdefault(key, []).append(value)
+    return dict(merged)
 
 
 def _named(value: object, name: str) -> Iterator[object]:

@@ -1,0 +1,115 @@
+"""Decodes message bodies for a search, within limits, and names the reason when a body is not fully searchable."""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from brokers.content_encoding import ContentEncoding, DecompressionError
+
+MAX_DECODED_BYTES: Final = 8 << 20
+MIN_DECODED_BYTES: Final = 256 << 10
+"""The search always covers as much of a body as the viewer shows."""
+MAX_COMPRESSION_RATIO: Final = 1100
+"""Keeps the work proportional to the stored bytes. One layer of gzip cannot exceed 1032:1."""
+MAX_DECLARATION_BYTES: Final = 12 + 2 + 2 * 256
+"""The fixed part of a content header, its flags, ``content_type`` and ``content_encoding``."""
+
+_FLAGS_OFFSET: Final = 12
+_CONTENT_TYPE, _CONTENT_ENCODING = 0x80, 0x40
+_BINARY_FORMATS: Final = re.compile("msgpack|messagepack|avro|protobuf", re.IGNORECASE)
+_SHORT_STRING: Final = b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(256))
+# Class 60, weight 0 and a body size below 4 GiB; then the flags and the one or two strings that they announce.
+# The lookahead keeps a false match inside a body from consuming the start of the next real header.
+_DECLARATION: Final = re.compile(
+    rb"<\x00\x00\x00\x00\x00\x00(?=.{4}([\x40-\xbf].%s|[\xc0-\xff].%s%s))" % ((_SHORT_STRING,) * 3), re.DOTALL
+)
+
+
+class SearchGap(StrEnum):
+    """The reason why a message that did not match may still contain the search terms."""
+
+    TOO_LARGE = "too-large"
+    FIELDS_TOO_LARGE = "fields-too-large"
+    UNDECODABLE = "undecodable"
+    BINARY_FORMAT = "binary-format"
+    NOT_READ = "not-read"
+
+
+class SearchableBody(NamedTuple):
+    data: bytes
+    gap: SearchGap | None = None
+
+
+class _Declaration(NamedTuple):
+    encoding: ContentEncoding
+    is_binary_format: bool
+
+
+def needs_decoding(header: bytes) -> bool:
+    """Return whether the content header declares anything other than uncompressed UTF-8."""
+    return _declaration_of(header) is not None
+
+
+def decode_body(header: bytes, body: bytes) -> SearchableBody:
+    """Return the body decompressed and as UTF-8. A body that cannot be decoded is returned as stored."""
+    declaration = _declaration_of(header)
+    if declaration is None or not body:
+        return SearchableBody(body)
+    encoding = declaration.encoding
+    max_bytes = min(MAX_DECODED_BYTES, max(MIN_DECODED_BYTES, MAX_COMPRESSION_RATIO * len(body)))
+    try:
+        data, is_complete = encoding.decompress(body, max_bytes)
+    except DecompressionError:
+        return SearchableBody(body, SearchGap.UNDECODABLE)
+    if declaration.is_binary_format:
+        return SearchableBody(data, SearchGap.BINARY_FORMAT)
+    if not _is_utf8(encoding.charset) or encoding.unknown:
+        # Like the viewer, accept an unknown encoding name if the body is valid text.
+        is_complete &= len(data) <= MAX_DECODED_BYTES
+        try:
+            text = data[:MAX_DECODED_BYTES].decode(
+                encoding.charset or "utf-8", "strict" if is_complete else "replace"
+            )
+        except ValueError:
+            return SearchableBody(data, SearchGap.UNDECODABLE)
+        data = text.encode("utf-8", "replace")
+    return SearchableBody(data, None if is_complete else SearchGap.TOO_LARGE)
+
+
+def decoding_hints(data: bytes) -> set[bytes]:
+    """Return lowercase byte strings that mark the messages in ``data`` (raw log bytes) that need decoding.
+
+    The stored bytes of these messages do not contain the search terms, so a prefilter must not skip them.
+    """
+    return {raw.lower() for raw in set(_DECLARATION.findall(data)) if _parse(raw) is not None}
+
+
+def _declaration_of(header: bytes) -> _Declaration | None:
+    end = _FLAGS_OFFSET + 2
+    for flag in (_CONTENT_TYPE, _CONTENT_ENCODING):
+        if header[_FLAGS_OFFSET] & flag:
+            end += 1 + header[end]
+    return _parse(header[_FLAGS_OFFSET:end])
+
+
+@lru_cache(maxsize=1024)
+def _parse(raw: bytes) -> _Declaration | None:
+    """Parse the property flags and the content properties that follow them. Return None for plain bodies."""
+    offset = 2
+    values = {_CONTENT_TYPE: "", _CONTENT_ENCODING: ""}
+    for flag in values:
+        if raw[0] & flag:
+            start, offset = offset + 1, offset + 1 + raw[offset]
+            values[flag] = raw[start:offset].decode("ascii", "replace")
+    encoding = ContentEncoding.parse(values[_CONTENT_TYPE], values[_CONTENT_ENCODING])
+    is_binary_format = _BINARY_FORMATS.search(values[_CONTENT_TYPE]) is not None
+    if encoding.compressions or encoding.unknown or is_binary_format or not _is_utf8(encoding.charset):
+        return _Declaration(encoding, is_binary_format)
+    return None
+
+
+def _is_utf8(charset: str) -> bool:
+    return charset in ("", "utf-8", "ascii")

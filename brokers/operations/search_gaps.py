@@ -1,0 +1,41 @@
+"""Describes the messages that a search could not examine completely, for pages and plans."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from brokers.adapters.messages import MAX_DECODED_BYTES, MAX_JSON_BYTES, SearchGap
+from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import ngettext
+
+
+def describe_search_gaps(counts: Mapping[str, int]) -> tuple[str, ...]:
+    """Return one sentence for each ``SearchGap`` in ``counts``, which maps it to a number of messages."""
+    return tuple(
+        ngettext(
+            "%(count)s message was not fully searched: %(reason)s.",
+            "%(count)s messages were not fully searched: %(reason)s.",
+            count,
+        )
+        % {"count": f"{count:,}", "reason": _reason(gap)}
+        for gap, count in sorted(counts.items())
+        if count
+    )
+
+
+def _reason(gap: str) -> str:
+    match gap:
+        case SearchGap.TOO_LARGE:
+            return _(
+                "the decoded body exceeds the size limit (at most %s MiB), so only its beginning was searched"
+            ) % (MAX_DECODED_BYTES >> 20)
+        case SearchGap.FIELDS_TOO_LARGE:
+            return _(
+                "name=value terms do not apply to JSON bodies that are larger than %s KiB or nested too deeply; "
+                "search for the value alone"
+            ) % (MAX_JSON_BYTES >> 10)
+        case SearchGap.BINARY_FORMAT:
+            return _("in MessagePack, Avro and Protobuf bodies only strings are found, not numbers or fields")
+        case SearchGap.NOT_READ:
+            return _("the console reads only the oldest messages of a long RabbitMQ queue")
+    return _("the body is corrupt or its content encoding is not supported, so it was skipped")
