@@ -227,6 +227,10 @@ class Cluster(ABC):
     def queue(self, vhost: str, name: str) -> Queue:
         """One queue, now. Raises ``NotFound``."""
 
+    def recount(self, queue: Queue) -> Queue:
+        """Return ``queue`` with current message and consumer counts, for brokers whose statistics lag."""
+        return queue
+
     @abstractmethod
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> Transfer:
         """Make the replica on node ``target`` (None: the cluster's choice) the queue's leader.

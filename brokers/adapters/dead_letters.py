@@ -128,6 +128,13 @@ class DeadLetters(ABC):
     def count(self, queue: QueueKey, chosen: Chosen) -> SelectionSize:
         """How many messages are chosen, and the bytes of their bodies. Looks at every one: it may take a while."""
 
+    def remaining(self, queue: QueueKey, run: str, chosen: Chosen, removed: int | None) -> int:
+        """Count the ``chosen`` messages that are still in the queue after ``run``, without later arrivals.
+
+        ``removed`` is the number that the run removed, or None if an interruption may have undone removals.
+        """
+        return self.count(queue, chosen)[0]
+
     def end_of_oldest(self, queue: QueueKey, chosen: Chosen, count: int) -> int:
         """Before which position the oldest ``count`` of the chosen messages lie.
 

@@ -21,6 +21,17 @@ MAX_SHOWN: Final = 64 * 1024
 """Bytes of a body that are shown unless told otherwise."""
 
 
+class BrowseRefused(Refused):
+    """Viewing the messages of a queue could remove one.
+
+    ``remedy`` holds the policy settings that make it safe. It is empty if no regular policy helps.
+    """
+
+    def __init__(self, text: str, remedy: Mapping[str, int] | None = None) -> None:
+        super().__init__(text)
+        self.remedy = remedy or {}
+
+
 @dataclass(frozen=True, slots=True)
 class PublishResult:
     """What became of a published message: confirmed by all ``queues`` it reached; none: it was not routed."""

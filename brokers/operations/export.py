@@ -25,7 +25,8 @@ from brokers.adapters.messages import Messages
 from brokers.adapters.rabbitmq.definitions import for_rabbitmq
 from brokers.adapters.shovels import lasting
 from brokers.models import Operation
-from brokers.operations.base import Impossible, Job, LongKind, Plan, QueueKind, Step
+from brokers.operations import counted
+from brokers.operations.base import Impossible, Job, LongKind, Params, Plan, QueueKind, Step
 from brokers.operations.redrive import MESSAGES, choose, chosen_of, how_many, search_warnings
 from brokers.operations.retention import kept
 from brokers.shared.authorization import SELECTED_QUEUES, Access
@@ -41,6 +42,8 @@ WHOLE: Final = 1 << 40
 """More bytes than any body has."""
 STEP_SECONDS: Final = 1.0
 """What was written is made safe, and said, so often."""
+WITH_FILE: Final = (Operation.State.DONE, Operation.State.PARTIAL)
+"""The states of an export whose file can be downloaded."""
 
 
 class Export(QueueKind, LongKind):
@@ -50,6 +53,7 @@ class Export(QueueKind, LongKind):
     title = gettext_lazy("Export")
     access = Access(reads=(SELECTED_QUEUES,), writes=(SELECTED_QUEUES,))
     parameters = MESSAGES
+    can_be_partial = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         queue, letters = cluster.queue(params["vhost"], params["name"]), cluster.dead_letters()
@@ -118,7 +122,25 @@ class Export(QueueKind, LongKind):
                     cursor = {"at": at, "size": file.size, "done": done, "bodies": bodies}
                     yield Step(cursor, done, params["count"], done - before, _("%s written") % f"{done:,}")
                     before, told = done, time.monotonic()
-        return {**self.so_far(cursor), "left": max(0, params["count"] - done)}
+        return {**self.so_far(cursor), "left": max(0, params["count"] - done), "file": path_of(job.pk).name}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        path = folder() / result["file"]
+        try:
+            lines, length = sum(piece.count(b"\n") for piece in read(path)), path.stat().st_size
+        except OSError as error:
+            yield _("The export file cannot be read: %s.") % error.strerror
+            return
+        if (lines, length) != (result["done"], result["bytes"]):
+            yield _("The export file is damaged: it has %(lines)s lines for %(messages)s. Export again.") % {
+                "lines": f"{lines:,}",
+                "messages": counted.messages(result["done"]),
+            }
+        if result["left"]:
+            yield _("%(left)s of %(count)s selected messages are not in the export file.") % {
+                "left": f"{result['left']:,}",
+                "count": f"{params['count']:,}",
+            }
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """``left`` (at the end alone): how many of those planned had left the queue before they were read."""
@@ -247,7 +269,7 @@ def drop_old(now: datetime | None = None) -> int:
         row = Operation.objects.filter(pk=int(file.stem)).first()
         if row is not None and (
             row.state in Operation.OPEN
-            or (row.state == Operation.State.DONE and row.finished is not None and row.finished > done_after)
+            or (row.state in WITH_FILE and row.finished is not None and row.finished > done_after)
         ):
             continue
         file.unlink(missing_ok=True)

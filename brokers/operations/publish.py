@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from brokers import models
@@ -73,9 +73,12 @@ class PublishMessage(Kind):
             _body(params),
             params["properties"],
         )
-        if not published.routed:
-            raise Refused(_("no queue got it: nothing is bound so that it fits"))
         return {"queues": list(published.queues)}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        # The publisher confirm is the authoritative answer. A consumer may already have taken the message.
+        if not result["queues"]:
+            yield _("The message is unroutable: no binding matches it.")
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("Published and confirmed by %s.") % _names(result["queues"])

@@ -6,13 +6,13 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, ClusterError, NotFound
-from brokers.adapters.dead_letters import EVERYTHING, RUN, Chosen, DeadLetters, Onward
+from brokers.adapters.dead_letters import EVERYTHING, RUN, Chosen, DeadLetters, Done, Message, Onward
 from brokers.operations import counted
 from brokers.operations.base import (
     LATER,
@@ -29,10 +29,14 @@ from brokers.operations.base import (
     Step,
     refuse,
 )
+from brokers.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.operations.destinations import Destinations, Load, Sample, loads_through, planned
 from brokers.operations.parameters import LONG_TEXT, NUMBER, NUMBERS, TEXT, TEXTS, optional, takes
+from brokers.operations.risks import ACCEPT_RISKS
 from brokers.operations.routing_access import has_routing_headers
 from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, joined, ngettext
 
@@ -64,9 +68,12 @@ MESSAGES: Final = takes(
 or only so many, the oldest; none after ``until``."""
 SAMPLE: Final = 100
 """Messages that are looked at to say where they came from."""
+MAX_INSPECTED: Final = 10_000
+"""Messages that a plan reads to find their destinations. The others count toward every destination."""
+INSPECTION_PAGE_SIZE: Final = 500
 
 
-class Redrive(QueueKind, LongKind):
+class Redrive(QueueKind, MessageTransfer):
     """Parameters: ``MESSAGES``; queue, or exchange and routing_key (None: back to where it died, the key it had);
     stop_after (None: never); edit (None, or payload, payload_encoding and properties of a single message).
     A plan that returns messages to where they died adds ``origins`` and ``is_confined``.
@@ -81,6 +88,7 @@ class Redrive(QueueKind, LongKind):
         queue=optional(TEXT),
         exchange=optional(TEXT),
         routing_key=optional(TEXT),
+        accept_risks=ACCEPT_RISKS,
     )
 
     def destroys(self, params: Params) -> bool:
@@ -109,6 +117,10 @@ class Redrive(QueueKind, LongKind):
         if params.get("queue") == params["name"]:
             raise Impossible(_("They are in that queue already."))
         queue = cluster.queue(params["vhost"], params["name"])
+        sample, origins = _inspect(cluster.dead_letters(), fixed, died_in)
+        # A queue is an origin of the whole selection only if no message died elsewhere.
+        returns_to = origins if params.get("queue") is None or len(origins) == 1 else ()
+        fixed |= planned(_loads(cluster, fixed, sample, origins), sample, returns_to)
         lines = [
             _("%(what)s in %(queue)s: %(where)s.")
             % {"what": how_many(fixed), "queue": params["name"], "where": _where(fixed, died_in)},
@@ -135,7 +147,31 @@ class Redrive(QueueKind, LongKind):
             )
         if params.get("stop_after") is None:
             warnings.append(_("Nothing stops it if the messages die again: they come back here."))
-        return Plan(tuple(lines), tuple(warnings), {"until": fixed["until"]}, fixed)
+        if sample.uninspected:
+            warnings.append(
+                _("Only the first %s messages were inspected for their destinations and properties.")
+                % f"{sample.counts.total():,}"
+            )
+        risks = sample.alteration_risks(row)
+        return Plan(tuple(lines), tuple(warnings), {"until": fixed["until"]}, fixed, risks=risks)
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
+        return Destinations(cluster, params["vhost"], params).transfers()
+
+    def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
+        expected = params["count"] - sum(result["kept"].values())
+        yield Tally(self.target(params), expected, result["done"])
+        undelivered = max(0, params["count"] - result["done"])
+        yield from Destinations(cluster, params["vhost"], params).tallies(undelivered)
+
+    def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        yield from _kept_problems(params, result)
+        if leftovers := _count_leftovers(cluster, params, result):
+            # The console cannot tell a lost acknowledgement from a message that the run never reached.
+            yield _(
+                "%(queue)s still holds %(messages)s of the selection. Some may have been delivered already and "
+                "others not. Redrive them again and expect duplicates."
+            ) % {"queue": self.target(params), "messages": counted.messages(leftovers)}
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         params = job.params
@@ -143,32 +179,33 @@ class Redrive(QueueKind, LongKind):
         allowed = frozenset(params["origins"]) if params.get("is_confined") else None
         onward = Onward(params.get("exchange"), params.get("routing_key"), params.get("queue"), allowed)
         counts = RedriveCounts(job.cursor, params.get("watch", params["until"]))
-        counts.lost |= job.unsure
+        counts.resume(job)
+        destinations = Destinations(cluster, params["vhost"], params)
         limit = params.get("stop_after")
         if job.unsure:
             # Of what was under way nothing is known but how many messages it can have been, whatever the rate was.
             counts.doubtful = _batch(counts.done, limit)[0]
         elsewhere = OtherDeadLetterQueues(letters, queue[0], params["run"], job.cursor)
         while (at := counts.at) is not None and (left := counts.left(params)):
-            most, ramp = _batch(counts.done, limit)
-            done = letters.redrive(
-                queue,
-                params["run"],
-                chosen_of(params),
-                at,
-                job.batch(min(most, left)),
-                onward,
-                watch=counts.watched,
-                unsure=counts.doubtful > 0,
-                edit=params.get("edit"),
-            )
+            with _reporting_duplicates(counts.doubtful):
+                destinations.recheck(lambda: counts.handled)
+                most, ramp = _batch(counts.done, limit)
+                done = letters.redrive(
+                    queue,
+                    params["run"],
+                    chosen_of(params),
+                    at,
+                    job.batch(min(most, left)),
+                    onward,
+                    watch=counts.watched,
+                    unsure=counts.doubtful > 0,
+                    edit=params.get("edit"),
+                )
             seen = done.count + sum(done.kept.values())
             if letters.in_order:
                 # One that is not marked is what was under way, answered for by the same leader.
                 counts.doubtful = max(0, counts.doubtful - seen) if done.unsure else 0
-            if done.anew:
-                counts.kept.clear()
-            counts.add(done.onward, done.count, done.kept)
+            counts.add(done)
             counts.originals += done.originals
             counts.came_back += done.came_back
             counts.watched = max(counts.watched, done.watched)
@@ -205,12 +242,11 @@ class Redrive(QueueKind, LongKind):
         return found | {"died": _death(letters, queue[0], came_back_to(params, found), params["run"])}
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """``elsewhere`` is how many came back dead to which other queue; ``unseen`` how many were gone when they
-        were looked for, after a node had been lost."""
+        """Return the counts. ``elsewhere`` holds the messages that were dead-lettered to other queues, by name."""
         found = {name: cursor[name] for name in ("done", "kept", "came_back", "originals") if name in cursor}
         elsewhere = {name: count for name, (_, count) in cursor.get("elsewhere", {}).items() if count}
         not_watched = cursor.get("not_watched", 0)
-        return {**found, "elsewhere": elsewhere, "not_watched": not_watched, "unseen": unseen(cursor)}
+        return {**found, "elsewhere": elsewhere, "not_watched": not_watched, **_uncertainty(cursor)}
 
     def summary(self, result: Mapping[str, Any]) -> str:
         done = result.get("done", 0)
@@ -231,6 +267,21 @@ class Redrive(QueueKind, LongKind):
                 _("; %s further dead-letter queues that they may reach were not looked into") % f"{more:,}"
             )
         return text + _(".") + unseen_words(result) + kept_words(result)
+
+
+@contextmanager
+def _reporting_duplicates(doubtful: int) -> Iterator[None]:
+    """Add the outcome of an interrupted attempt to errors, because a run that fails is not verified."""
+    try:
+        yield
+    except ClusterError as error:
+        if not doubtful:
+            raise
+        text = _(
+            "the run was interrupted, so up to %s messages may have been delivered although they are still in the "
+            "queue"
+        )
+        raise type(error)(joined("; ", (str(error), text % f"{doubtful:,}"))) from error
 
 
 def came_back_to(params: Params, result: Mapping[str, Any]) -> list[str]:
@@ -318,12 +369,23 @@ class RedriveCounts:
         """A go ended in the middle of a batch: what that did is not in the counts when its node is gone, too."""
         self.doubtful: int = cursor.get("doubtful", 0)
         """The next so many messages may have been sent by such a go; any that is left, where they have no order."""
+        self.may_have_lost_acks: bool = cursor.get("may_have_lost_acks", False)
+        """True if the run was interrupted after removing messages, which the broker may then have requeued."""
+        self._is_first_batch = True
 
-    def add(self, onward: int | None, count: int, kept: Mapping[str, int]) -> None:
-        """One more batch."""
-        self.at = onward
-        self.done += count
-        self.kept.update(kept)
+    def resume(self, job: Job) -> None:
+        """Record how the previous attempt at ``job`` ended."""
+        self.lost |= job.unsure
+        self.may_have_lost_acks |= job.unsure and self.done > 0
+
+    def add(self, batch: Done) -> None:
+        if batch.anew:
+            self.kept.clear()
+            self.may_have_lost_acks |= not self._is_first_batch
+        self._is_first_batch = False
+        self.at = batch.onward
+        self.done += batch.count
+        self.kept.update(batch.kept)
 
     @property
     def handled(self) -> int:
@@ -346,6 +408,7 @@ class RedriveCounts:
             "originals": self.originals,
             "lost": self.lost,
             "doubtful": self.doubtful,
+            "may_have_lost_acks": self.may_have_lost_acks,
         }
 
 
@@ -383,7 +446,10 @@ def choose(params: Params, letters: DeadLetters) -> tuple[dict[str, Any], list[s
     fixed["watch"] = end
     if (oldest := params.get("oldest")) is not None and oldest < fixed["count"]:
         # By their position: whoever goes on after an answer was lost can't count what was done.
-        fixed |= {"count": oldest, "until": letters.end_of_oldest(queue, chosen_of(fixed), oldest)}
+        until = letters.end_of_oldest(queue, chosen_of(fixed), oldest)
+        # Where positions have no order, the selection still matches the newer messages, which must stay.
+        spared = fixed["count"] - oldest if until == fixed["until"] else 0
+        fixed |= {"count": oldest, "until": until, "spared": spared}
     if params.get("edit") and len(params.get("positions") or ()) != 1:
         closed = closed or _("Only a single message can be edited.")
     no_match = joined(" ", (_("No message is left of those you have chosen."), *search_warnings(fixed)))
@@ -416,27 +482,83 @@ def _batch(done: int, limit: int | None) -> tuple[int, bool]:
     return (most, True) if most < BATCH else (BATCH, False)
 
 
-def unseen(cursor: Mapping[str, Any]) -> int:
-    """Of a run that is over and had lost a go: how many messages were gone when they were looked for."""
-    if not cursor.get("lost"):
-        return 0
+def _uncertainty(cursor: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the result's ``unseen``, the planned messages that a finished run never met, and its interruptions."""
     handled = cursor.get("done", 0) + sum(cursor.get("kept", {}).values())
-    return int(max(0, cursor.get("all", 0) - handled))
+    return {
+        "unseen": max(0, cursor.get("all", 0) - handled),
+        "may_have_lost_acks": cursor.get("may_have_lost_acks", False),
+    }
 
 
 def unseen_words(result: Mapping[str, Any]) -> str:
-    """What a lost node leaves unsaid, as a sentence to be put after another."""
-    count = result.get("unseen", 0)
-    if not count:
+    """Return the sentence about unseen messages with a leading space, or ``""``."""
+    if not result.get("unseen"):
         return ""
-    return (
-        " "
-        + _(
-            "%s more had left the queue when the work of a lost node was gone on with: it had done so much without "
-            "saying, or consumers took them."
-        )
-        % f"{count:,}"
+    text = _(
+        "Not found in the queue: %s. They were consumed, expired, or handled by an interrupted attempt that could "
+        "not record it."
     )
+    return " " + text % counted.messages(result["unseen"])
+
+
+def _kept_problems(params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+    if kept := sum(result["kept"].values()):
+        yield _("%(queue)s: %(kept)s of %(count)s selected messages could not be processed.") % {
+            "queue": queue_name(params["vhost"], params["name"]),
+            "kept": f"{kept:,}",
+            "count": f"{params['count']:,}",
+        }
+
+
+def _count_leftovers(cluster: Cluster, params: Params, result: Mapping[str, Any]) -> int:
+    """Count the selected messages that are still in the queue although the run did not report them as kept."""
+    removed = None if result["may_have_lost_acks"] else result["done"]
+    queue = (params["vhost"], params["name"])
+    try:
+        remaining = cluster.dead_letters().remaining(queue, params["run"], chosen_of(params), removed)
+    except NotFound:  # the queue was deleted after the run
+        return 0
+    return int(max(0, remaining - sum(result["kept"].values()) - params.get("spared", 0)))
+
+
+def _inspect(letters: DeadLetters, params: Params, died_in: Iterable[str]) -> tuple[Sample, set[str]]:
+    """Read the first selected messages. Return them by origin or by routing key, and the queues they died in."""
+    sample, origins = Sample(params["count"]), set(died_in)
+    by = "queue" if params.get("exchange") is None else "routing_key"
+    for message in _first_messages(letters, params, min(params["count"], MAX_INSPECTED)):
+        origins.add(message["cause"]["queue"])
+        sample.add(message["cause"][by], _as_edited(message, params.get("edit")))
+    return sample, origins
+
+
+def _first_messages(letters: DeadLetters, params: Params, count: int) -> Iterator[Message]:
+    queue, chosen = (params["vhost"], params["name"]), chosen_of(params)
+    at: int | None = 0
+    while at is not None and count > 0:
+        page = letters.page(queue, chosen, at, min(count, INSPECTION_PAGE_SIZE), 0)
+        yield from page.messages
+        at, count = page.onward, count - len(page.messages)
+
+
+def _as_edited(message: Message, edit: Mapping[str, Any] | None) -> Message:
+    if not edit or edit.get("payload") is None:
+        return message
+    return {**message, "payload_bytes": len(edit["payload"].encode(errors="replace"))}
+
+
+def _loads(cluster: Cluster, params: Params, sample: Sample, origins: set[str]) -> dict[str, Load]:
+    if params.get("queue") is not None:
+        return sample.under(params["queue"]).loads_by_key()
+    if params.get("exchange") is not None:
+        key = params.get("routing_key")
+        return loads_through(
+            cluster, params["vhost"], params["exchange"], sample if key is None else sample.under(key)
+        )
+    loads = sample.loads_by_key(origins)
+    return {
+        name: load for name, load in loads.items() if not params["is_confined"] or name in params["origins"]
+    }
 
 
 def kept_words(result: Mapping[str, Any]) -> str:
@@ -473,6 +595,7 @@ class Discard(QueueKind, LongKind):
     access = WRITES_QUEUES
     parameters = MESSAGES
     irreversible = True
+    can_be_partial = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         fixed, _died_in = choose(params, cluster.dead_letters())
@@ -494,17 +617,25 @@ class Discard(QueueKind, LongKind):
         params = job.params
         queue, letters = (params["vhost"], params["name"]), cluster.dead_letters()
         counts = RedriveCounts(job.cursor, params["until"])
-        counts.lost |= job.unsure
+        counts.resume(job)
         while counts.at is not None and (left := counts.left(params)):
             size = job.batch(min(BATCH, left))
             done = letters.discard(queue, params["run"], chosen_of(params), counts.at, size)
-            counts.add(done.onward, done.count, done.kept)
+            counts.add(done)
             note = _("%s thrown away") % f"{counts.done:,}"
             yield Step(counts.as_json(), counts.handled, params["count"], done.count, note)
         return self.so_far({**counts.as_json(), "all": params["count"]})
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"done": cursor.get("done", 0), "kept": cursor.get("kept", {}), "unseen": unseen(cursor)}
+        return {"done": cursor.get("done", 0), "kept": cursor.get("kept", {}), **_uncertainty(cursor)}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        yield from _kept_problems(params, result)
+        if leftovers := _count_leftovers(cluster, params, result):
+            yield _("%(queue)s still holds %(messages)s of the selection.") % {
+                "queue": self.target(params),
+                "messages": counted.messages(leftovers),
+            }
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return counted.thrown_away(result.get("done", 0)) + unseen_words(result) + kept_words(result)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from brokers import models
@@ -26,7 +27,6 @@ from brokers.operations.base import (
     WRITES_QUEUES,
     Impossible,
     Job,
-    LongKind,
     Params,
     Plan,
     QueueKind,
@@ -34,8 +34,11 @@ from brokers.operations.base import (
     Step,
     refuse,
 )
+from brokers.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.operations.destinations import Destinations, Load, Sample, loads_through, planned
 from brokers.operations.parameters import LONG_TEXT, NUMBER, OBJECT, TEXT, TRUTH, optional, takes
 from brokers.operations.placement import some
+from brokers.operations.risks import ACCEPT_RISKS
 from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.translatable import gettext as _
@@ -96,6 +99,25 @@ class KeepHistory(QueueKind):
         else:
             histories.end(queue)
         return {"keep": keep}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        histories, queue = _histories(cluster), (params["vhost"], params["name"])
+        stream, caps = histories.place(queue), histories.kept().get(queue)
+        if not params["keep"]:
+            if caps is not None:
+                yield _("The stream %s still exists.") % stream
+            return
+        if caps != Caps(params["bytes"], params["seconds"]):
+            yield _("The stream %s does not exist with the requested limits.") % stream
+            return
+        present = cluster.topology().bindings(queue[0], to=("queue", stream)).rows
+        for binding in histories.sources(queue).kept:
+            if replace(binding, destination=stream) not in present:
+                yield _("The stream %(stream)s is not bound to %(exchange)s with the key %(key)s.") % {
+                    "stream": stream,
+                    "exchange": binding.source,
+                    "key": repr(binding.routing_key),
+                }
 
     def summary(self, result: Mapping[str, Any]) -> str:
         if result["keep"]:
@@ -179,12 +201,14 @@ def _warnings(name: str, sources: Sources) -> Iterator[str]:
 
 LOOK: Final = 0.5
 """Seconds between two looks at how the node that does it gets on."""
+MAX_INSPECTED: Final = 100
+"""Messages that a plan reads for their routing keys and properties."""
 NODE_GONE: Final = 10.0
 """Seconds out of reach after which a node's part is given to another."""
 COUNTS: Final = ("published", "unroutable", "gone")
 
 
-class ReplayKind(QueueKind, LongKind):
+class ReplayKind(QueueKind, MessageTransfer):
     """Parameters: vhost, name; the selection's first, end, since, until, key, headers, search; to_vhost, to_queue
     or to_exchange, to_key; replay (names it in the messages' headers); preview (the number of messages to
     return with the plan, if the user may read them). A plan fixes the positions.
@@ -204,6 +228,7 @@ class ReplayKind(QueueKind, LongKind):
         headers=optional(OBJECT),
         search=optional(LONG_TEXT, ""),
         **{name: optional(TEXT) for name in ("to_vhost", "to_queue", "to_exchange", "to_key")},
+        accept_risks=ACCEPT_RISKS,
     )
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
@@ -221,7 +246,9 @@ class ReplayKind(QueueKind, LongKind):
             )
         count = params.get("preview", 0) if row.allows(Access(reads=(Resource(queue.key),))) else 0
         try:
-            found = cluster.retained().find(queue.key, selection_of(params), target_of(params), count)
+            found = cluster.retained().find(
+                queue.key, selection_of(params), target_of(params), max(count, MAX_INSPECTED)
+            )
         except (NotFound, Refused) as error:
             raise Impossible(str(error)) from error
         fixed = {
@@ -243,12 +270,30 @@ class ReplayKind(QueueKind, LongKind):
             warnings += (
                 _("Headers that are tables or lists are missing: RabbitMQ's streams leave them out."),
             )
-        return Plan(_replay_lines(found, params), warnings, basis, fixed, messages=found.messages)
+        target, sample = target_of(params), Sample(found.count)
+        for message in found.messages:
+            sample.add(message["routing_key"], message)
+        origins = [queue.name] if target.vhost == queue.vhost else []
+        fixed |= planned(_loads(cluster, target, sample, found.bytes), sample, origins)
+        lines, risks = _replay_lines(found, params), sample.alteration_risks(row)
+        return Plan(lines, warnings, basis, fixed, messages=found.messages[:count], risks=risks)
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
+        return _destinations(cluster, params).transfers()
+
+    def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
+        handled = sum(result[name] for name in COUNTS)
+        expected = max(params["count"], handled)
+        if handled < expected and _skips_only_tracking_entries(cluster, params, result):
+            expected = handled
+        yield Tally(self.target(params), expected, result["published"])
+        yield from _destinations(cluster, params).tallies(max(0, params["count"] - result["published"]))
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
-        course = _Course(cluster, job)
+        course, destinations = _Course(cluster, job), _destinations(cluster, job.params)
         try:
             while True:
+                destinations.recheck(course.count_handled)
                 course.look()
                 yield course.step()
                 if course.over:
@@ -309,6 +354,12 @@ class _Course:
         if now.state == "failed":
             raise NotNow(now.error)
         return now.state == "done"
+
+    def count_handled(self) -> int:
+        """Return the number of messages that the replay has dealt with by now."""
+        if self._node is not None and self._cluster.histories() is None:
+            self.look()  # a node keeps publishing between polls, whereas the console publishes only during them
+        return sum(self._totals().values())
 
     def look(self) -> None:
         """Ask the node that does it; have one begin where none does."""
@@ -400,6 +451,29 @@ class _Course:
         except ClusterError:
             # It is gone or stops by itself when it has not been asked for a minute.
             return
+
+
+def _destinations(cluster: Cluster, params: Params) -> Destinations:
+    return Destinations(cluster, target_of(params).vhost, params)
+
+
+def _loads(cluster: Cluster, target: ReplayTarget, sample: Sample, total_bytes: int) -> dict[str, Load]:
+    if target.queue is not None:
+        return {target.queue: Load(messages=sample.total, bytes=total_bytes, is_exact=True)}
+    by_key = sample if target.key is None else sample.under(target.key)
+    return loads_through(cluster, target.vhost, target.exchange or "", by_key)
+
+
+def _skips_only_tracking_entries(cluster: Cluster, params: Params, result: Mapping[str, Any]) -> bool:
+    """Return whether the planned positions that the run did not account for never held a message.
+
+    Without a filter, the plan for a RabbitMQ stream counts offsets, including those of RabbitMQ's tracking entries.
+    The run counts unreadable messages itself, but cannot notice messages that retention removes ahead of it.
+    """
+    if cluster.histories() is None or any(params.get(name) for name in ("key", "headers", "search")):
+        return False
+    history = cluster.retained().page((params["vhost"], params["name"]), first=0, at=None, count=1)
+    return bool(history.oldest <= params["first"] + result["gone"])
 
 
 def selection_of(params: Mapping[str, Any]) -> Selection:

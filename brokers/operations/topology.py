@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, NotFound
-from brokers.adapters.dead_letters import Chosen
 from brokers.adapters.listing import Query
 from brokers.adapters.policy_effect import Loss, covered, losses
 from brokers.adapters.topology import DELAYED_MESSAGE, Binding, Exchange, Policy
@@ -29,6 +28,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.bulk import called
 from brokers.operations.parameters import NUMBER, NUMBERS, OBJECT, TEXT, TRUTH, optional, takes
+from brokers.operations.redrive import chosen_of
 from brokers.operations.routing_access import forwards_messages
 from brokers.shared.authorization import CLUSTER, Access
 from brokers.shared.translatable import gettext as _
@@ -384,6 +384,8 @@ class ReleaseDelayed(QueueKind, LongKind):
     title = gettext_lazy("Release delayed messages")
     access = WRITES_CLUSTER
     parameters = takes(**QUEUE, positions=optional(NUMBERS), until=optional(NUMBER))
+    can_be_partial = True
+    settle_timeout_s = 5.0
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         found = cluster.messages().waiting((params["vhost"], params["name"]))
@@ -408,7 +410,7 @@ class ReleaseDelayed(QueueKind, LongKind):
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         params = job.params
-        chosen = Chosen(params["until"], None if params["positions"] is None else tuple(params["positions"]))
+        chosen = chosen_of(params)
         at: int | None = job.cursor.get("at", 0)
         done, left = job.cursor.get("done", 0), job.cursor.get("left", 0)
         while at is not None:
@@ -418,6 +420,18 @@ class ReleaseDelayed(QueueKind, LongKind):
             at, done, left = went.onward, done + went.count, left + sum(went.kept.values())
             yield Step({"at": at, "done": done, "left": left}, done + left, params["count"], went.count)
         return {"done": done, "left": left}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        exchange, waiting = (params["vhost"], params["name"]), 0
+        at: int | None = 0
+        while at is not None:
+            page = cluster.messages().delayed(exchange, chosen_of(params), at, BATCH, 0)
+            at, waiting = page.onward, waiting + len(page.messages)
+        if waiting:
+            yield _("%(queue)s still holds %(messages)s of the selection.") % {
+                "queue": params["name"],
+                "messages": counted.messages(waiting),
+            }
 
     def summary(self, result: Mapping[str, Any]) -> str:
         done, left = result.get("done", 0), result.get("left", 0)

@@ -39,7 +39,7 @@ from brokers.shared.naming import queue_name
 from brokers.views.act import Unasked
 from brokers.views.base import ClusterView, QueueView
 from brokers.views.download import body_as_file
-from brokers.views.fields import choice_of, searched, whole
+from brokers.views.fields import choice_of, definition_text, searched, whole
 from brokers.views.message import LISTED, PAGE, SHOWN, body_of, shown, with_briefs
 from brokers.views.queue_acts import QueueActView
 
@@ -129,9 +129,7 @@ class DeadLetterQueuePage(AskingPage):
             "queue": queue,
             "missing": queue is None and state.lost is None,
             "most": max((bucket.count for bucket in found.over_time), default=0) if found else 0,
-            "opened_by": "\n".join(f"{name}: {value}" for name, value in found.opened_by.items())
-            if found
-            else "",
+            "opened_by": definition_text(found.opened_by) if found else "",
         }
 
 

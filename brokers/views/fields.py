@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Final
@@ -112,3 +113,21 @@ def day_of(text: str) -> date | None:
 
 def _midnight(day: date) -> datetime:
     return timezone.make_aware(datetime.combine(day, time()))
+
+
+def definition_text(definition: Mapping[str, object]) -> str:
+    """Format a policy definition as ``name: value`` lines that are parsed back to the same values."""
+    return "\n".join(
+        f"{key}: {value if _is_plain_text(value) else json.dumps(value)}" for key, value in definition.items()
+    )
+
+
+def _is_plain_text(value: object) -> bool:
+    """Return whether ``value`` needs no quotes. The routing key "404" does, or it would become a number."""
+    if not isinstance(value, str) or not value or value != value.strip() or not value.isprintable():
+        return False
+    try:
+        json.loads(value)
+    except (ValueError, RecursionError):
+        return True
+    return False

@@ -10,11 +10,12 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
 
 from brokers.adapters.dead_letters import EVERYTHING, Chosen, MessagePage
+from brokers.adapters.messages import BrowseRefused
 from brokers.live.watcher import state_of
 from brokers.operations.search_gaps import describe_search_gaps
 from brokers.views.base import QueueView
 from brokers.views.download import body_as_file
-from brokers.views.fields import read_position, searched
+from brokers.views.fields import definition_text, read_position, searched
 from brokers.views.message import LISTED, PAGE, SHOWN, shown, with_briefs
 
 TAKEN: Final = 20
@@ -79,7 +80,10 @@ class TakenMessagesView(MessagesView):
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         if not self.cluster.adapter().messages().takes:
             return redirect("queue-messages", self.cluster.slug, *self.key)
-        return self.look(TAKEN_MORE if request.POST.get("more") else TAKEN, SHOWN)
+        try:
+            return self.look(TAKEN_MORE if request.POST.get("more") else TAKEN, SHOWN)
+        except BrowseRefused as error:
+            return self.show(409, unsafe=str(error), remedy=definition_text(error.remedy))
 
 
 class QueueMessageView(MessagesView):

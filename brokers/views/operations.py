@@ -113,6 +113,9 @@ class OperationPage(Page):
             "is_readable": is_readable,
             "came_back_to": came_back_to(redrive.params, redrive.result) if redrive else (),
             "run_search": run_search(redrive.params.get("run", "")) if redrive else "",
+            "is_finished_export": operation is not None
+            and operation.kind == Export.name
+            and operation.state in export.WITH_FILE,
             "exported": operation is not None and export.path_of(operation.pk).exists(),
             "steered": operation is not None and long and operation.state in Operation.OPEN,
         }
@@ -156,7 +159,7 @@ class ExportedView(ClusterView):
     http_method_names = ["get", "options"]  # noqa: RUF012  as Django declares it
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
-        found = operations_of(self.cluster).filter(kind=Export.name, state=Operation.State.DONE)
+        found = operations_of(self.cluster).filter(kind=Export.name, state__in=export.WITH_FILE)
         operation = get_object_or_404(found, pk=self.names["pk"])
         self.cluster.authorize(requirements_of(operation))
         path = export.path_of(operation.pk)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final
@@ -15,7 +14,7 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.base import QueueKey
 from brokers.operations.topology import Bind, DeclareExchange, DeleteExchange, DeletePolicy, SetPolicy, Unbind
 from brokers.views.act import ActView, Unasked
-from brokers.views.fields import LONGEST
+from brokers.views.fields import LONGEST, definition_text
 from brokers.views.queue_acts import FormActView, json_object
 from brokers.views.topology import headers_of
 
@@ -178,10 +177,11 @@ class SetPolicyView(FormActView):
         return {**super().more(form), "applies": APPLY_TO, "values": values}
 
     def back(self) -> str:
-        """Who came to open a queue of dead letters goes on there."""
+        """Return to the page that offered a policy for one queue."""
         form = self.request.POST or self.request.GET
         if (queue := form.get("queue")) and (vhost := form.get("vhost")):
-            return reverse("dead-letter-queue", args=(self.cluster.slug, vhost, queue))
+            page = "queue-messages" if form.get("of_queue") else "dead-letter-queue"
+            return reverse(page, args=(self.cluster.slug, vhost, queue))
         return super().back()
 
     def _present(self, vhost: str, name: str, operator: bool) -> dict[str, Any]:
@@ -191,7 +191,7 @@ class SetPolicyView(FormActView):
                     "pattern": policy.pattern,
                     "apply_to": policy.apply_to,
                     "priority": policy.priority,
-                    "definition": _lines(policy.definition),
+                    "definition": definition_text(policy.definition),
                 }
         return {}
 
@@ -203,7 +203,7 @@ class SetPolicyView(FormActView):
             "pattern": "^" + SPECIAL.sub(r"\\\g<0>", queue[1]) + "$",
             "apply_to": "queues",
             "priority": present.priority + 1 if present is not None else 0,
-            "definition": _lines({**(present.definition if present is not None else {}), **more}),
+            "definition": definition_text({**(present.definition if present is not None else {}), **more}),
         }
 
 
@@ -216,11 +216,3 @@ class DeletePolicyView(ActView):
     parent = ("policies",)
     retyped = "name"
     fields = "topology/_delete_policy_fields.html"
-
-
-def _lines(definition: Mapping[str, object]) -> str:
-    """A definition as it is typed."""
-    return "\n".join(
-        f"{key}: {value if isinstance(value, str) else json.dumps(value)}"
-        for key, value in definition.items()
-    )

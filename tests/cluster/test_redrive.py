@@ -13,11 +13,14 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from brokers import models
 from brokers.adapters.dead_letters import Chosen
 from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.adapters.topology import Policy
 from brokers.engine.control.protocol import ControlError
 from brokers.operations.base import Job
 from brokers.operations.redrive import Redrive, choose
+from brokers.operations.replay import ReplayKind
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.patience import PATIENCE
@@ -354,3 +357,24 @@ def test_the_oldest_are_the_same_ones_when_an_answer_is_lost(cluster: Cluster) -
         pass
     assert [int(properties.message_id) for _, properties, _ in take(cluster, "work10")] == [0, 1, 2]
     assert len(take(cluster, "dead10")) == 6
+
+
+def test_a_redrive_or_replay_that_would_overflow_its_destination_is_refused(cluster: Cluster) -> None:
+    fail(cluster, 30, "work11", "dead11")
+    adapter, row = EmbeddedCluster(cluster.config.home), models.Cluster(slug="local")
+    dead, work = {"vhost": "/", "name": "dead11"}, {"vhost": "/", "name": "work11"}
+    assert not Redrive().plan(row, adapter, dead).refusal
+    adapter.administration().set_policy(Policy("/", "small", "^work11$", "queues", 0, {"max-length": 10}))
+    for plan in (
+        Redrive().plan(row, adapter, dead),
+        Redrive().plan(row, adapter, {**dead, "exchange": "shop"}),
+        ReplayKind().plan(row, adapter, work),
+        ReplayKind().plan(row, adapter, {**work, "to_exchange": "shop"}),
+    ):
+        assert "max-length: 10" in plan.refusal
+    accepted = Redrive().plan(row, adapter, {**dead, "accept_risks": ["loss"]}).params
+    result = Redrive().run(adapter, accepted, lambda *_: None)
+    # The dropped messages are dead-lettered again. They are not leftovers of the selection.
+    assert list(Redrive().verify_result(adapter, accepted, result)) == [
+        "work11: 20 of 30 messages are missing."
+    ]

@@ -90,7 +90,10 @@ class FakeMessages(Messages):
         self, exchange: QueueKey, chosen: Chosen, first: int, count: int, max_bytes: int
     ) -> MessagePage:
         held = self.held.get((*exchange, DELAYED), [])
-        rows = [row for row in held if row["position"] >= first and chosen.search in row["payload"]]
+        rows = [
+            row for row in held if first <= row["position"] < chosen.until and chosen.search in row["payload"]
+        ]
+        rows = [row for row in rows if chosen.positions is None or row["position"] in chosen.positions]
         onward = rows[count]["position"] if len(rows) > count else None
         return MessagePage([_cut(row, max_bytes) for row in rows[:count]], onward, len(held))
 

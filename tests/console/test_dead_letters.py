@@ -217,12 +217,10 @@ def test_a_redrive_that_may_stop_begins_with_a_few() -> None:
     assert batch[0] == redrive._batch(0, None)[0] == redrive.BATCH
 
 
-def test_what_a_lost_node_did_is_not_counted_and_said() -> None:
-    cursor = {"done": 5, "kept": {"held by consumers": 1}, "all": 9}
-    assert Discard().so_far(cursor)["unseen"] == 0
-    result = Discard().so_far({**cursor, "lost": True})
+def test_planned_messages_that_the_run_never_met_are_reported() -> None:
+    result = Discard().so_far({"done": 5, "kept": {"held by consumers": 1}, "all": 9})
     assert result["unseen"] == 3
-    assert "3 more had left the queue" in Discard().summary(result)
+    assert "Not found in the queue: 3 messages." in Discard().summary(result)
 
 
 def test_a_large_body_is_edited_as_a_file(operator: Client, letters: FakeLetters) -> None:
@@ -277,7 +275,8 @@ def test_discard_needs_the_name_typed(operator: Client, letters: FakeLetters) ->
     assert "Nothing was done" in answer.content.decode()
     assert not Operation.objects.exists()
     operation = run(operator, "discard", {"group": "aa", "typed": "orders.dead", "reason": "old"})
-    assert operation.step == "5 messages were thrown away. Left in the queue: 1 held by consumers."
+    assert operation.state == Operation.State.PARTIAL
+    assert "5 messages were thrown away. Left in the queue: 1 held by consumers." in operation.step
     assert sorted(letters.messages) == [5, 6, 7]
 
 
@@ -331,7 +330,9 @@ def test_the_command(letters: FakeLetters) -> None:
     assert command("orders.dead", "--group", "aa")["done"] == 5
     with pytest.raises(CommandError, match="needs the queue's name"):
         command("orders.dead", "--discard", "orders")
-    assert command("orders.dead", "--discard", "orders.dead")["done"] == 3
+    with pytest.raises(CommandError, match="3 messages were thrown away.* 1 held by consumers") as partial:
+        command("orders.dead", "--discard", "orders.dead")
+    assert partial.value.returncode == 3
     with pytest.raises(CommandError, match="empty"):
         command("orders.dead")
     with pytest.raises(CommandError, match="no cluster"):

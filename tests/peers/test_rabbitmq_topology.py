@@ -54,7 +54,7 @@ def test_messages_go_where_the_console_says_they_would(cluster: Cluster, name: s
 def test_a_look_leaves_messages_as_they_were_or_is_refused(cluster: Cluster, name: str) -> None:
     topology, messages = cluster.topology(), cluster.messages()
     key = ("/", name)
-    topology.declare_queue(*key)
+    topology.declare_queue(*key, arguments={"x-delivery-limit": 1_000_000})
     for body in ("héllo", "world"):
         messages.publish("/", "", name, body.encode(), {"headers": {"n": 1}, "delivery_mode": 2})
     found = messages.peek(key, count=1, max_bytes=2)
@@ -64,7 +64,7 @@ def test_a_look_leaves_messages_as_they_were_or_is_refused(cluster: Cluster, nam
     assert [row["payload"] for row in messages.peek(key).messages] == ["héllo", "world"]
     policy = Policy("/", name, name.replace("~", "."), "queues", 1, {"delivery-limit": 3})
     cluster.administration().set_policy(policy)
-    with pytest.raises(Refused, match="after 3 deliveries"):
+    with pytest.raises(Refused, match="more than 3 times"):
         messages.peek(key)
     (shown,) = [row for row in topology.policies("/") if row.name == name]
     assert shown.queues == 1

@@ -1,143 +1,158 @@
-"""When messages of a RabbitMQ queue can be looked at without losing any.
+"""The guard that every path passes before it receives messages from a RabbitMQ queue and requeues them.
 
-RabbitMQ shows a message only by delivering it and taking it back. A quorum queue counts deliveries, and one that
-has a limit gives a message up (drops or dead-letters it) that comes back once too often:
-
-- before 4.3 each look counts as a delivery;
-- from 4.3 on looks don't count, but what comes back over the limit is given up all the same. Messages bring their
-  count with them when they are dead-lettered, so those that died of too many deliveries are over it from the start.
-
-How often a message was delivered is known only once it is taken. So there are looks only where that is safe, and
-they stop while half of the deliveries are left: what was seen is remembered.
+RabbitMQ can show a message only by delivering it. A quorum queue counts every requeue, whether by ``basic.nack``,
+an AMQP 1.0 ``released`` outcome or a lost connection, and removes a message that exceeds the delivery limit. The
+count is visible only after the delivery, when it is too late, so the decision rests on the queue's settings.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import reduce
 from itertools import product
-from typing import Final
+from typing import Final, Literal
 
-from django.core.cache import cache
-
-from brokers.adapters.base import Refused
-from brokers.adapters.rabbitmq.management import Management
+from brokers.adapters.base import NotNow, Queue, Refused
+from brokers.adapters.messages import BrowseRefused
+from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.model import Row, build, table
-from brokers.adapters.rabbitmq.releases import LIMITS_DELIVERIES
-from brokers.engine.core.model.policies import Policy, policy_definition
-from brokers.engine.core.model.queue_settings import settings
-from brokers.engine.core.model.routing import alternate_of
+from brokers.adapters.rabbitmq.policies import FOREIGN
+from brokers.adapters.rabbitmq.refusals import STREAM
+from brokers.adapters.rabbitmq.releases import LIMITS_DELIVERIES, version_of
+from brokers.adapters.rabbitmq.topology import LEAN, RabbitMQTopology
+from brokers.adapters.topology import Overflow
+from brokers.engine.core.model.queue_settings import DELIVERY_LIMIT
 from brokers.engine.core.model.setting_sources import candidates
-from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, QueueInfo, ResourceKind
-from brokers.engine.core.model.vhost import VHost
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_noop, joined
+from brokers.shared.translatable import joined
 
-FEWEST: Final = 10
-"""A queue that allows fewer deliveries is not looked into where looks count."""
-REMEMBERED: Final = 24 * 3600
-"""Seconds for which a queue is left alone whose messages were delivered often; thirty times as long when a few more
-deliveries would be too many."""
-DEFAULT_LIMIT: Final = 20
-"""Deliveries: what ``LIMITS_DELIVERIES`` speaks of."""
+MIN_SAFE_DELIVERY_LIMIT: Final = 1_000_000
+"""A consumer that requeues in a loop reaches a lower limit within minutes."""
+ADVISED_DELIVERY_LIMIT: Final = 1_000_000_000
+"""Not -1: without a limit, a quorum queue requeues at the tail, and RabbitMQ 3 treats -1 as always exceeded."""
 
-ADVICE: Final = gettext_noop(
-    "Where the limit is not the queue's own argument, a policy with delivery-limit -1 lifts it."
-)
-"""For RabbitMQ 4; older ones take a negative limit for one that is always exceeded."""
+Method = Literal["get", "consume"]
 
 
-def limit_now(management: Management, queue: Row, version: tuple[int, ...]) -> int | None:
-    """After how many deliveries a queue (a row of the management API) gives a message up; None: never."""
-    if queue.get("type") != "quorum":
-        return None
-    policies, operators = (management.get(kind, queue["vhost"]) for kind in ("policies", "operator-policies"))
-    return delivery_limit(queue, policies, operators, version)
+@understood()
+def check_browsable(management: Management, queue: Row, method: Method) -> int | None:
+    """Raise ``Refused`` if receiving messages by ``basic.<method>`` and requeueing them could remove one.
+
+    ``queue`` is a row of the management API with statistics. Return its delivery limit, or None if it has none.
+    """
+    queue_type, name = queue.get("type") or "classic", repr(queue["name"])
+    if queue_type == "stream":
+        raise Refused(STREAM)
+    if queue_type not in ("classic", "quorum"):
+        text = _("Queue %(name)s has the type %(type)s, which may not support requeueing messages.")
+        raise BrowseRefused(text % {"name": name, "type": queue_type})
+    if method == "consume" and queue.get("auto_delete"):
+        text = _(
+            "Queue %s is an auto-delete queue: RabbitMQ would delete it, with all messages, when the console stops "
+            "consuming. Use the queue's Messages page, which does not register a consumer."
+        )
+        raise BrowseRefused(text % name)
+    # ``Consumption`` refuses every queue that has consumers, by a count that is not seconds old.
+    if method == "get" and queue.get("consumers") and _drops_head(management, queue):
+        text = _(
+            "Queue %s has consumers and drops its oldest messages when it is full, so a message could be dropped "
+            "while the console withholds it from them. Stop the consumers or set overflow to reject-publish."
+        )
+        raise BrowseRefused(text % name)
+    return _check_delivery_limit(management, queue) if queue_type == "quorum" else None
+
+
+def _drops_head(management: Management, row: Row) -> bool:
+    queue = Queue(
+        row["vhost"], row["name"], row.get("type") or "classic", arguments=table(row.get("arguments"))
+    )
+    settings = RabbitMQTopology(management).behaviors([queue])[queue.key].settings
+    return settings.bounded and settings.overflow is Overflow.DROP_HEAD
+
+
+def _check_delivery_limit(management: Management, queue: Row) -> int | None:
+    vhost, name = queue["vhost"], queue["name"]
+    version = version_of(management.get("overview", columns="rabbitmq_version")["rabbitmq_version"])
+    policies, operator_policies = (management.get(kind, vhost) for kind in ("policies", "operator-policies"))
+    limit = delivery_limit(queue, policies, operator_policies, version)
+    if limit is not None and _is_unsafe(limit):
+        raise _limit_refusal(queue, operator_policies, version, limit)
+    # Without statistics, RabbitMQ 4 reports how it resolves the policies now. With them, it reports the limit that
+    # the queue's leader enforced some seconds ago, which stays behind if the queue missed a policy change.
+    reported = [row.get("delivery_limit") for row in (queue, management.get("queues", vhost, name, **LEAN))]
+    limit = _lowest([limit, *(value for value in reported if isinstance(value, int) and value >= 0)])
+    if _is_unsafe(limit):
+        text = _(
+            "Queue %(name)s still reports a delivery limit of %(limit)s. Try again in a few seconds. If this "
+            "persists, set the policy again."
+        )
+        raise NotNow(text % {"name": repr(name), "limit": f"{limit:,}"})
+    return limit
+
+
+def _limit_refusal(
+    queue: Row, operator_policies: Sequence[Row], version: tuple[int, ...], limit: int
+) -> BrowseRefused:
+    reason = _(
+        "RabbitMQ can show a message only by delivering it, and queue %(name)s drops or dead-letters a message "
+        "that is requeued more than %(limit)s times."
+    ) % {"name": repr(queue["name"]), "limit": f"{limit:,}"}
+    advised, minimum = {"delivery-limit": ADVISED_DELIVERY_LIMIT}, f"{MIN_SAFE_DELIVERY_LIMIT:,}"
+    policy = [
+        {"name": "advised", "pattern": ".*", "apply-to": "queues", "priority": 0, "definition": advised}
+    ]
+    if _is_unsafe(delivery_limit(queue, policy, [], version)):
+        remedy = _(
+            "The limit is the queue's x-delivery-limit argument, which no policy can raise. Use a queue without "
+            "that argument, or keep the queue's history and view that."
+        )
+    elif _is_unsafe(delivery_limit(queue, policy, operator_policies, version)):
+        remedy = _("An operator policy sets the limit. Raise its delivery-limit to at least %s.") % minimum
+    else:
+        remedy = _("Set a policy with a delivery-limit of at least %s first.") % minimum
+        return BrowseRefused(joined(" ", (reason, remedy)), advised)
+    return BrowseRefused(joined(" ", (reason, remedy)))
 
 
 def delivery_limit(
-    queue: Row, policies: Iterable[Row], operators: Iterable[Row], version: tuple[int, ...]
+    queue: Row, policies: Iterable[Row], operator_policies: Iterable[Row], version: tuple[int, ...]
 ) -> int | None:
-    """The lowest limit that a queue may go by; None: it has none.
+    """Return the lowest delivery limit that the policies and the argument can give a quorum queue, or None."""
+    argument = table(queue.get("arguments")).get("x-delivery-limit")
+    pairs = product(_policy_limits(queue, policies), _policy_limits(queue, operator_policies))
+    return _lowest(_resolve((*pair, argument), version) for pair in pairs)
 
-    Told by the policies themselves, as what RabbitMQ says of a queue is some seconds old. Of policies with the same
-    priority RabbitMQ takes any. From 4.0 on a queue says its limit itself: it may not have taken over a new policy.
+
+def _policy_limits(queue: Row, policies: Iterable[Row]) -> list[object]:
+    """Return the ``delivery-limit`` of each policy that may be in effect; None stands for no value.
+
+    RabbitMQ picks any one of the policies with the highest priority. Depending on the release, it skips a policy
+    that has a key which quorum queues do not support.
     """
-    if queue.get("type") != "quorum":
-        return None
-    model = build(queue["vhost"], queues=[queue], policies=policies, operator_policies=operators)
-    info, argument = model.queues[queue["name"]], table(queue.get("arguments")).get("x-delivery-limit")
-    named = (_named(known.values(), info) for known in (model.policies, model.operator_policies))
-    possible = [_resolved((*pair, argument), version) for pair in product(*named)]
-    own = queue.get("delivery_limit")
-    possible.append(own if isinstance(own, int) and own >= 0 else None)
-    return min((limit for limit in possible if limit is not None), default=None)
+    policies = list(policies)
+    supported = [row for row in policies if FOREIGN["quorum"].isdisjoint(table(row.get("definition")))]
+    limits: list[object] = []
+    for rows in (policies, supported):
+        model = build(queue["vhost"], queues=[queue], policies=rows)
+        matching = [
+            match.policy for match in candidates(model.policies.values(), model.queues[queue["name"]])
+        ]
+        highest = [policy for policy in matching if policy.priority == matching[0].priority]
+        limits += [policy.definition.get("delivery-limit") for policy in highest] or [None]
+    return limits
 
 
-def _named(policies: Iterable[Policy], queue: QueueInfo) -> list[object]:
-    """What each policy says that may be in force for a queue; None: nothing."""
-    found = [one.policy for one in candidates(policies, queue)]
-    return [one.definition.get("delivery-limit") for one in found if one.priority == found[0].priority] or [
-        None
-    ]
-
-
-def _resolved(named: Iterable[object], version: tuple[int, ...]) -> int | None:
-    """What a version makes of the limits that policies and arguments name."""
-    given = [limit for limit in named if isinstance(limit, int)]
+def _resolve(values: Iterable[object], version: tuple[int, ...]) -> int | None:
+    limits = [value for value in values if isinstance(value, int)]
     if version < LIMITS_DELIVERIES:
-        return max(0, min(given)) if given else None  # there a negative one is exceeded by the first return
-    limit = reduce(
-        lambda one, other: (max if min(one, other) < 0 else min)(one, other), given or [DEFAULT_LIMIT]
-    )
+        return max(0, min(limits)) if limits else None  # the first requeue exceeds a negative limit
+    limit = reduce(lambda a, b: max(a, b) if min(a, b) < 0 else min(a, b), limits or [DELIVERY_LIMIT])
     return None if limit < 0 else limit
 
 
-def check(cluster: str, queue: Row, version: tuple[int, ...], limit: int) -> None:
-    """Raise ``Refused`` unless a queue that has a ``limit`` and counts looks can stand one more."""
-    name = queue["name"]
-    if limit < FEWEST:
-        why = _(
-            "RabbitMQ drops or dead-letters a message of %(name)s after %(limit)s deliveries, and a look counts "
-            "as one."
-        ) % {"name": repr(name), "limit": limit}
-        raise Refused(joined(" ", (why, ADVICE)) if version >= LIMITS_DELIVERIES else why)
-    if cache.get(_key(cluster, queue)):
-        raise Refused(
-            _(
-                "messages at the head of %(name)s were delivered so often already that looks would bring them near "
-                "the queue's limit, %(limit)s: RabbitMQ then drops or dead-letters them"
-            )
-            % {"name": repr(name), "limit": limit}
-        )
+def _lowest(limits: Iterable[int | None]) -> int | None:
+    return min((limit for limit in limits if limit is not None), default=None)
 
 
-def remember(cluster: str, queue: Row, limit: int, counts: Iterable[int]) -> None:
-    """Keep in mind how often messages had been delivered that were just seen."""
-    often = max(counts, default=0) + 1
-    if often >= limit // 2:
-        cache.set(_key(cluster, queue), True, REMEMBERED * (30 if often >= limit * 3 // 4 else 1))
-
-
-def gets_dead_letters(vhost: VHost, queue: str) -> bool:
-    """Whether dead letters of any queue may come into this one, whatever their routing keys."""
-    alternates = {name: alternate_of(vhost, exchange) for name, exchange in vhost.exchanges.items()}
-    ways, pending = set(), [binding.source for binding in vhost.bindings_to((ResourceKind.QUEUE, queue))]
-    while pending:
-        name = pending.pop()
-        if name not in ways:
-            ways.add(name)
-            pending += [binding.source for binding in vhost.bindings_to((ResourceKind.EXCHANGE, name))]
-            pending += [source for source, alternate in alternates.items() if alternate == name]
-    for other in vhost.queues.values():
-        given = settings(other.arguments, other.type, policy_definition(vhost, other))
-        exchange, key = given.dead_letter_exchange, given.dead_letter_key
-        if exchange in ways or (exchange == DEFAULT_EXCHANGE and key in (None, queue)):
-            return True
-    return False
-
-
-def _key(cluster: str, queue: Row) -> str:
-    named = "\0".join((cluster, queue["vhost"], queue["name"]))
-    return "rabbitmq-look:" + hashlib.sha256(named.encode()).hexdigest()
+def _is_unsafe(limit: int | None) -> bool:
+    return limit is not None and limit < MIN_SAFE_DELIVERY_LIMIT

@@ -10,7 +10,7 @@ import marshal
 import random
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -184,6 +184,21 @@ class RabbitMQCluster(Cluster):
             status = get("queues", "quorum", vhost, name, "status")
             return replace(queue, replicas=with_progress(queue.replicas, status))
         return queue
+
+    def recount(self, queue: Queue) -> Queue:
+        if queue.exclusive or queue.type == "stream":
+            return queue  # a passive declare is refused for the former, and returns statistics for the latter
+        with closing(self._open(queue.vhost)) as client:
+            ready, consumers = client.count(queue.name)
+        unacked = (queue.unacked or 0) if consumers else 0
+        messages, size = ready + unacked, None
+        if not messages:
+            size = 0
+        elif queue.messages and queue.bytes is not None:
+            size = queue.bytes * messages // queue.messages
+        return replace(
+            queue, messages=messages, ready=ready, unacked=unacked, bytes=size, consumers=consumers
+        )
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> Transfer:
         queue, commands = self.queue(vhost, name), self._settings.commands

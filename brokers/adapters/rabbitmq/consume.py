@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,7 +12,6 @@ from brokers.adapters.base import ClusterError, NotNow, Refused
 from brokers.adapters.rabbitmq.dead_letter_identity import MessageIdentifier, TakenMessage
 from brokers.adapters.rabbitmq.model import Row, table
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import joined
 
 MOST: Final = 50_000
 """Messages of one queue that are looked at, from the oldest on."""
@@ -29,21 +28,8 @@ MOST_AT_ONCE: Final = 5_000
 """Messages that are asked for at once at most."""
 BYTES: Final = 32 << 20
 """Bytes of bodies that are asked for at once, about."""
-SAFE_LIMIT: Final = 10_000
-"""A delivery limit that looks do not use up."""
-ENOUGH: Final = 1_000_000
-"""The one that is advised."""
 LONGEST: Final = 180.0
 """Seconds for which messages are held at most, however slowly they come."""
-
-
-class LookRefused(Refused):
-    """A queue's settings forbid to look into it. ``opened_by`` is what a policy has to set for that to change;
-    empty where none helps."""
-
-    def __init__(self, text: str, opened_by: Mapping[str, int]) -> None:
-        super().__init__(text)
-        self.opened_by = opened_by
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,39 +47,13 @@ class Care:
 
 
 def care(row: Row, limit: int | None) -> Care:
-    """What to mind with a queue (``row`` of the management API) that gives up what comes back to it more than
-    ``limit`` times (None: nothing).
-
-    Raises ``LookRefused`` where a look could cost messages.
-    """
-    kind = row.get("type") or "classic"
-    if kind == "stream":
-        raise Refused(
-            _("the queue is a stream: nothing can be taken out of it. Read it with a client for streams.")
-        )
-    size = max(1, (row.get("message_bytes") or 0) // max(1, row.get("messages") or 0))
-    single = bool(table(row.get("arguments")).get("x-single-active-consumer"))
-    if limit is None:
-        return Care(size, rounds=kind == "quorum", single=single)
-    if limit < SAFE_LIMIT:
-        # From 4.3 on looks don't count. But dead letters bring their count with them, and may be over the limit:
-        # such a one is gone when it comes back, if only because a connection was lost. So a run that takes each
-        # message once is not safe either.
-        why = _(
-            "RabbitMQ shows messages only by delivering them, and this queue drops or dead-letters what was "
-            "delivered more than %s times."
-        )
-        own = "x-delivery-limit" in table(row.get("arguments"))
-        remedy = (
-            _(
-                "The limit is an argument of the queue, x-delivery-limit, which can't be changed: have dead "
-                "letters go to a queue without it."
-            )
-            if own
-            else _("Give it a policy first that sets delivery-limit to %s.") % ENOUGH
-        )
-        raise LookRefused(joined(" ", (why % limit, remedy)), {} if own else {"delivery-limit": ENOUGH})
-    return Care(size, limit // 2, rounds=True, single=single)
+    """Return the precautions for a queue that passed ``check_browsable``, which returned ``limit``."""
+    return Care(
+        size=max(1, (row.get("message_bytes") or 0) // max(1, row.get("messages") or 0)),
+        most=None if limit is None else limit // 2,
+        rounds=row.get("type") == "quorum",
+        single=bool(table(row.get("arguments")).get("x-single-active-consumer")),
+    )
 
 
 class Consumption:
@@ -101,11 +61,17 @@ class Consumption:
     queue's consumers belong.
 
     Raises ``NotNow`` where the queue has other consumers: they would get what is given back, and it would be told
-    wrong what there is.
+    wrong what there is. ``are_consumers_disconnected`` tells whether those consumers belong to a failed node.
     """
 
     def __init__(
-        self, client: AmqpClient, queue: str, minded: Care, before: int = 0, held: int | None = None
+        self,
+        client: AmqpClient,
+        queue: str,
+        minded: Care,
+        before: int = 0,
+        held: int | None = None,
+        are_consumers_disconnected: Callable[[], bool] = lambda: False,
     ) -> None:
         self.reader = MessageIdentifier(before)
         self.taken = self.consumers = 0
@@ -119,10 +85,21 @@ class Consumption:
         self._prefetch = MOST_AT_ONCE if minded.single else FIRST
         self._began = time.monotonic()
         try:
+            consumers = client.count(queue)[1]
+            if consumers > self._held and are_consumers_disconnected():
+                self._held = consumers
             self.ready = self._alone()
         except BaseException:
             client.close()
             raise
+
+    def confirm_empty(self) -> None:
+        """Raise ``NotNow`` if a quorum queue only appeared to be empty, as it does during a leader election."""
+        if self.ready or not self._minded.rounds:
+            return
+        self._ask_for_more()  # unlike a count, registering a consumer needs a leader
+        if self._client.next(IDLE) is not None or self._client.count(self._queue)[0]:
+            raise NotNow(_("the queue reported no messages while it was electing a leader"))
 
     def next(self) -> TakenMessage | None:
         """The next message; None: there are no more of those that were there at first, or too many."""

@@ -32,13 +32,13 @@ from brokers.adapters.dead_letters import (
     Onward,
     SelectionSize,
 )
-from brokers.adapters.rabbitmq import browse
-from brokers.adapters.rabbitmq.consume import Consumption, LookRefused, care
-from brokers.adapters.rabbitmq.dead_letter_identity import TakenMessage, mark_of
+from brokers.adapters.messages import BrowseRefused
+from brokers.adapters.rabbitmq.browse import check_browsable
+from brokers.adapters.rabbitmq.consume import Consumption, care
+from brokers.adapters.rabbitmq.dead_letter_identity import QueueEnd, TakenMessage, mark_of
 from brokers.adapters.rabbitmq.dead_letter_queues import DeadLetterQueues
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.model import Row, table
-from brokers.adapters.rabbitmq.releases import version_of
 from brokers.adapters.rabbitmq.sending import Republisher, SendOptions
 from brokers.adapters.rabbitmq.survey import Survey, Surveys, survey
 from brokers.adapters.rabbitmq.walk import Walk
@@ -59,6 +59,7 @@ _COLUMNS: Final = ",".join(
         "name",
         "type",
         "arguments",
+        "auto_delete",
         "delivery_limit",
         "messages",
         "message_bytes",
@@ -89,7 +90,6 @@ class RabbitMQDeadLetters(DeadLetters):
         self._walk: Walk | None = None
         self._sender: Republisher | None = None
         self._dead_letter_queues: DeadLetterQueues | None = None
-        self._version: tuple[int, ...] = ()
         self._open: list[_Closable] = []
         weakref.finalize(self, _close, self._open)
 
@@ -110,8 +110,8 @@ class RabbitMQDeadLetters(DeadLetters):
             if known is not None and began - known.at < KEPT:
                 return known.groups
             raise
-        except LookRefused as error:
-            return Groups((), 0, 0, row.get("messages") or 0, 0, (), str(error), error.opened_by)
+        except BrowseRefused as error:
+            return Groups((), 0, 0, row.get("messages") or 0, 0, (), str(error), error.remedy)
         began = time.monotonic()
         try:
             groups = survey(taking)
@@ -141,6 +141,23 @@ class RabbitMQDeadLetters(DeadLetters):
         sizes = [len(letter.delivery.body) for letter in iter(walk.take, None)]
         self._let_go()
         return SelectionSize(len(sizes), sum(sizes), walk.pop_search_gaps())
+
+    def remaining(self, queue: QueueKey, run: str, chosen: Chosen, removed: int | None) -> int:
+        if removed is not None and chosen.until >= EVERYTHING:
+            # A search has no end, and a position passes to an identical message. The matches could therefore be
+            # messages that the run was not meant to remove, which is worth reporting only after an interruption.
+            return 0
+        end, walk = QueueEnd.parse(chosen.until), self._begin(run, queue, chosen)
+        try:
+            if removed is None:
+                walk.taking.confirm_empty()
+            # Later arrivals move up as messages are removed. Only an earlier time of death rules them out.
+            return sum(
+                0 < letter.died < end.died or letter.place + (removed or 0) <= end.place
+                for letter in iter(walk.take, None)
+            )
+        finally:
+            self._let_go()
 
     def redrive(
         self,
@@ -175,10 +192,11 @@ class RabbitMQDeadLetters(DeadLetters):
 
     def discard(self, queue: QueueKey, run: str, chosen: Chosen, first: int, count: int) -> Done:
         with self._batch(queue, run, chosen, first) as walk:
+            anew = walk.onward is None
             walk.refuse_some_copies()
             letters = walk.some(count, BATCH_BYTES)
             walk.taking.settle(letters)
-            return Done(self._next(walk, first, len(letters)), len(letters))
+            return Done(self._next(walk, first, len(letters)), len(letters), anew=anew)
 
     def came_back(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
         try:
@@ -197,14 +215,32 @@ class RabbitMQDeadLetters(DeadLetters):
 
     def _take(self, queue: QueueKey, row: Row, before: int = 0, held: int | None = None) -> Consumption:
         with understood():
-            minded = care(row, self._delivery_limit(row))
-        return Consumption(self._connect(queue[0]), queue[1], minded, before, held)
+            minded = care(row, check_browsable(self._management, row, "consume"))
+        disconnected = partial(self._are_consumers_disconnected, row)
+        return Consumption(self._connect(queue[0]), queue[1], minded, before, held, disconnected)
 
-    def _delivery_limit(self, row: Row) -> int | None:
+    @understood()
+    def _are_consumers_disconnected(self, row: Row) -> bool:
+        """Return whether a node is down and no consumer of the queue is connected to a running one.
+
+        A quorum queue requeues the messages of a consumer whose node fails, but counts the consumer until the node
+        returns. The console's own interrupted consumer would otherwise block the queue for that long.
+        """
         if row.get("type") != "quorum":
-            return None
-        self._version = self._version or version_of(self._management.get("overview")["rabbitmq_version"])
-        return browse.limit_now(self._management, row, self._version)
+            return False
+        down = {
+            node["name"]
+            for node in self._management.get("nodes", columns="name,running")
+            if not node["running"]
+        }
+        if not down:
+            return False
+        details = self._management.get("queues", row["vhost"], row["name"]).get("consumer_details")
+        return details is not None and all(
+            consumer.get("activity_status") == "suspected_down"
+            or table(consumer.get("channel_details")).get("node") in down
+            for consumer in details
+        )
 
     def _begin(self, purpose: str, queue: QueueKey, chosen: Chosen, before: int = 0) -> Walk:
         """Go through a queue from its head on, from which the run took ``before`` messages before."""
@@ -232,7 +268,10 @@ class RabbitMQDeadLetters(DeadLetters):
         if walk is not None and not walk.taking.lives:
             walk = None  # others may have its messages by now: they would be sent twice
         try:
-            yield walk or self._begin(run, queue, chosen, max(0, first - 1))
+            if walk is None:
+                walk = self._begin(run, queue, chosen, max(0, first - 1))
+                walk.taking.confirm_empty()
+            yield walk
         except BaseException:
             self._let_go()
             raise

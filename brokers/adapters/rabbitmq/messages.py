@@ -1,6 +1,6 @@
 """``Messages`` of RabbitMQ clusters, through their management API.
 
-RabbitMQ has no way to look at a message but to take it and give it back (see ``looks``), and no positions:
+RabbitMQ has no way to look at a message but to take it and give it back (see ``browse``), and no positions:
 messages are numbered from the head of the queue as they come. The same number may be another message next time:
 quorum queues put those that come back before the others, in an order of their own.
 """
@@ -14,18 +14,14 @@ from typing import Any, ClassVar, Final
 from brokers.adapters.base import NotFound, QueueKey, Refused
 from brokers.adapters.content import SourceKey
 from brokers.adapters.messages import MAX_SHOWN, Message, MessagePage, Messages, PublishResult, Waiting
-from brokers.adapters.rabbitmq import browse
+from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.model import Row, table
-from brokers.adapters.rabbitmq.refusals import STREAM
-from brokers.adapters.rabbitmq.releases import COUNTS_NO_LOOKS, version_of
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import joined
 
 DEEPEST: Final = 500
 """Messages from the head that can be looked at: to see one, all before it have to be taken as well."""
-DELIVERIES: Final = "x-delivery-count"
 WHOLE: Final = 32 << 20
 """Bytes of whole bodies that a node is asked for at once, about: it puts all of them into one answer."""
 
@@ -75,9 +71,8 @@ class RabbitMQMessages(Messages):
         """The messages at the head, which are given back at once."""
         if len(queue) > 2:
             raise Refused(_closed())
-        row, overview = self._api.get("queues", *queue), self._api.get("overview")
-        if row.get("type") == "stream":
-            raise Refused(STREAM)
+        row = self._api.get("queues", *queue)
+        check_browsable(self._api, row, "get")
         size = count * (row.get("message_bytes") or 0) // max(1, row.get("messages") or 0)
         if count > 1 and size > WHOLE and not limits:
             raise Refused(
@@ -86,25 +81,9 @@ class RabbitMQMessages(Messages):
                 )
                 % {"number": count - 1, "size": size >> 20}
             )
-        version, cluster = version_of(overview["rabbitmq_version"]), str(overview.get("cluster_name", ""))
-        limit = browse.limit_now(self._api, row, version)
-        counted = limit is not None and version < COUNTS_NO_LOOKS
-        if limit is not None and counted:
-            browse.check(cluster, row, version, limit)
-        elif limit is not None and self._gets_dead_letters(queue):
-            why = _(
-                "dead letters may come into %(name)s, and when they are looked at RabbitMQ drops those that were "
-                "delivered more often than this queue allows (%(limit)s times)."
-            ) % {"name": repr(queue[1]), "limit": limit}
-            raise Refused(joined(" ", (why, browse.ADVICE)))
         body = {"count": count, "ackmode": "ack_requeue_true", "encoding": "base64", **limits}
         taken: list[Row] = self._api.post("queues", *queue, "get", body=body)
-        if limit is not None and counted:
-            browse.remember(cluster, row, limit, map(_deliveries, taken))
         return taken
-
-    def _gets_dead_letters(self, queue: SourceKey) -> bool:
-        return browse.gets_dead_letters(RabbitMQTopology(self._api).model(queue[0]), queue[1])
 
     @understood()
     def waiting(self, exchange: QueueKey) -> Waiting:
@@ -146,11 +125,6 @@ def _closed() -> str:
 
 def _too_deep() -> str:
     return _("of a RabbitMQ queue the first %s messages can be looked at, no others") % DEEPEST
-
-
-def _deliveries(row: Row) -> int:
-    count = table(table(row["properties"]).get("headers")).get(DELIVERIES, 0)
-    return count if isinstance(count, int) else 0
 
 
 def _message(position: int, row: Row) -> Message:

@@ -20,8 +20,6 @@ MIRRORS_NO_QUEUES: Final = (4, 0)
 """From here on a policy that mirrors classic queues is refused."""
 READS_LATIN_1: Final = (4, 0)
 """From here on the text of a header is read as Latin-1; before, its bytes went on to clients, who read UTF-8."""
-COUNTS_NO_LOOKS: Final = (4, 3)
-"""From here on it is no delivery when a message was only taken and given back."""
 
 
 def version_of(text: str) -> tuple[int, ...]:

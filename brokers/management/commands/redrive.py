@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.management.common import QueueCommand, finish
+from brokers.management.common import QueueCommand, add_risk_argument, finish
 from brokers.models import Cluster
 from brokers.operations.base import LongKind
 from brokers.operations.redrive import Discard, Redrive
@@ -26,6 +26,7 @@ class Command(QueueCommand):
             "queue", nargs="?", help="dead-letter queue; omit it to list all dead-letter queues"
         )
         self.add_selection_arguments(parser)
+        add_risk_argument(parser)
         parser.add_argument(
             "--list", action="store_true", help="only list the causes and their message counts"
         )

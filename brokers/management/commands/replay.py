@@ -7,7 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.management.common import QueueCommand, finish, moment
+from brokers.management.common import QueueCommand, add_risk_argument, finish, moment
 from brokers.models import Cluster
 from brokers.operations.replay import ReplayKind, read_headers
 
@@ -21,6 +21,7 @@ class Command(QueueCommand):
         """The queue, what of it, where to."""
         super().add_arguments(parser)
         parser.add_argument("queue", help="queue whose history is replayed")
+        add_risk_argument(parser)
         parser.add_argument(
             "--since",
             type=moment,

@@ -171,23 +171,16 @@ def test_a_queue_that_others_consume_is_left_alone(monkeypatch: pytest.MonkeyPat
 QUORUM = {"type": "quorum"}
 
 
-@pytest.mark.parametrize(
-    ("row", "limit", "refused"),
-    [
-        ({"type": "classic"}, None, ""),
-        ({"type": "stream"}, None, "is a stream"),
-        (QUORUM, None, ""),
-        (QUORUM, 1_000_000, ""),
-        (QUORUM, 20, "more than 20 times. Give it a policy"),
-        ({**QUORUM, "arguments": {"x-delivery-limit": 5}}, 5, "more than 5 times.* argument of the queue"),
-    ],
-)
-def test_no_look_costs_a_message(row: dict[str, Any], limit: int | None, refused: str) -> None:
-    if not refused:
-        care(row, limit)
-        return
-    with pytest.raises(Refused, match=refused):
-        care(row, limit)
+def test_a_quorum_queue_without_a_leader_is_not_mistaken_for_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = FakeClient([dead(1)])
+    monkeypatch.setattr(client, "count", lambda queue: (0, 0))
+    with pytest.raises(NotNow, match="electing a leader"):
+        Consumption(cast("AmqpClient", client), "dead", care(QUORUM, None)).confirm_empty()
+
+
+def test_consumers_on_a_failed_node_do_not_block_the_queue() -> None:
+    client = cast("AmqpClient", FakeClient([dead(1)], consumers=2))
+    assert Consumption(client, "dead", care(QUORUM, None), are_consumers_disconnected=lambda: True).next()
 
 
 def test_of_a_queue_with_a_single_active_consumer_one_look_gets_all() -> None:

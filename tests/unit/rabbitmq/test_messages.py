@@ -6,19 +6,18 @@ import base64
 from typing import Any
 
 import pytest
-from django.core.cache import cache
 
-from brokers.adapters.base import Refused
+from brokers.adapters.base import NotNow, Refused
+from brokers.adapters.messages import BrowseRefused
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
-from tests.unit.rabbitmq.canned import Canned, binding, exchange, policy, queue, vhost
+from tests.unit.rabbitmq.canned import Canned, exchange, policy, queue, vhost
 
 ORDERS = ("/", "orders")
 
 
 def cluster(version: str, deliveries: int = 0, body: str = "héllo", cut: int = 9, **mine: Any) -> Canned:
     """A queue with one message that was delivered so often."""
-    cache.clear()
     raw = body.encode()
     message = {
         "payload": base64.b64encode(raw[:cut]).decode(),
@@ -70,40 +69,59 @@ def test_the_limit_is_the_one_that_this_version_goes_by(
     policies = [] if by_policy is None else [policy("p", "", delivery_limit=by_policy)]
     row = queue("q", arguments=arguments)
     assert delivery_limit(row, policies, [], tuple(map(int, version.split(".")))) == limit
-    assert delivery_limit({**row, "type": "classic"}, policies, [], (4, 0)) is None
 
 
 def test_where_two_limits_may_hold_the_lower_one_counts() -> None:
     row, free, strict = queue("q"), policy("a", "", delivery_limit=-1), policy("b", "", delivery_limit=3)
     assert delivery_limit(row, [free, strict], [], (4, 0)) == 3, "RabbitMQ takes any of the same priority"
-    # A queue that has not taken the policy over yet.
-    assert delivery_limit({**row, "delivery_limit": 20}, [free], [], (4, 0)) == 20
-    for own in ("unlimited", -1):
-        assert delivery_limit({**row, "delivery_limit": own}, [free], [], (4, 0)) is None
 
 
-def test_looks_stop_before_a_message_has_come_near_its_limit() -> None:
-    low = cluster("4.1.0", arguments={"x-delivery-limit": 3})
-    with pytest.raises(Refused, match="after 3 deliveries, and a look counts as one"):
-        RabbitMQMessages(low.management).peek(ORDERS)
-    assert low.changes() == []
-    worn = cluster("4.1.0", deliveries=9)
-    messages = RabbitMQMessages(worn.management)
-    assert messages.peek(ORDERS).messages
-    with pytest.raises(Refused, match="near the queue's limit, 20"):
-        messages.peek(ORDERS)
-    assert len(worn.changes()) == 1
+def test_a_policy_that_quorum_queues_skip_does_not_raise_the_limit() -> None:
+    skipped = policy("a", "", delivery_limit=-1, queue_mode="lazy")
+    assert delivery_limit(queue("q"), [skipped], [], (4, 2)) == 20
 
 
-def test_dead_letters_that_bring_their_deliveries_with_them_are_left_alone() -> None:
-    canned = cluster("4.3.0")
-    messages = RabbitMQMessages(canned.management)
-    assert messages.peek(ORDERS).messages
-    canned.answers["bindings/%2F"] = [binding("dead", "orders")]
-    with pytest.raises(Refused, match="dead letters may come into 'orders'"):
-        messages.peek(ORDERS)
-    canned.answers["queues/%2F/orders"] = queue("orders", arguments={"x-delivery-limit": -1})
-    assert messages.peek(ORDERS).messages
+@pytest.mark.parametrize("version", ["3.10.8", "4.2.5", "4.3.0"])
+@pytest.mark.parametrize("limit", [0, 20, 999_999])
+def test_no_message_is_fetched_from_a_queue_with_a_reachable_delivery_limit(version: str, limit: int) -> None:
+    canned = cluster(version, arguments={"x-delivery-limit": limit})
+    with pytest.raises(BrowseRefused, match="x-delivery-limit argument") as refusal:
+        RabbitMQMessages(canned.management).peek(ORDERS)
+    assert (canned.changes(), refusal.value.remedy) == ([], {})
+
+
+@pytest.mark.parametrize(
+    ("arguments", "operator_limit", "does_policy_help"),
+    [({}, None, True), ({"x-delivery-limit": -1}, None, True), ({}, 50, False), ({}, -1, True)],
+)
+def test_a_policy_is_offered_only_if_it_makes_viewing_safe(
+    arguments: dict[str, int], operator_limit: int | None, does_policy_help: bool
+) -> None:
+    canned = cluster("4.2.5", arguments=arguments)
+    canned.answers["policies/%2F"] = [policy("p", "", delivery_limit=5)]
+    if operator_limit is not None:
+        canned.answers["operator-policies/%2F"] = [policy("o", "", delivery_limit=operator_limit)]
+    with pytest.raises(BrowseRefused) as refusal:
+        RabbitMQMessages(canned.management).peek(ORDERS)
+    assert bool(refusal.value.remedy) == does_policy_help
+
+
+def test_viewing_waits_until_the_queue_reports_the_raised_limit() -> None:
+    canned = cluster("4.2.5", delivery_limit=20)
+    canned.answers["policies/%2F"] = [policy("p", "", delivery_limit=-1)]
+    with pytest.raises(NotNow, match="still reports a delivery limit of 20"):
+        RabbitMQMessages(canned.management).peek(ORDERS)
+    canned.answers["queues/%2F/orders"]["delivery_limit"] = "unlimited"
+    assert RabbitMQMessages(canned.management).peek(ORDERS).messages
+
+
+def test_messages_are_not_withheld_from_the_consumers_of_a_drop_head_queue() -> None:
+    canned = cluster("4.2.5", type="classic", consumers=1, arguments={"x-max-length": 5})
+    canned.answers |= {"policies": [], "operator-policies": []}
+    with pytest.raises(BrowseRefused, match="drops its oldest messages"):
+        RabbitMQMessages(canned.management).peek(ORDERS)
+    canned.answers["queues/%2F/orders"]["arguments"]["x-overflow"] = "reject-publish"
+    assert RabbitMQMessages(canned.management).peek(ORDERS).messages
 
 
 def test_a_node_is_not_asked_for_gigabytes_to_show_one_body() -> None:

@@ -1,0 +1,260 @@
+"""The queues that a redrive or a replay publishes to, described for the checks in ``conservation``."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, Final, TypedDict
+
+from brokers import models
+from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, QueueKey, Refused
+from brokers.adapters.listing import ALL, Query
+from brokers.adapters.messages import Message
+from brokers.adapters.topology import Binding, Overflow, Topology
+from brokers.operations.base import Params, refuse
+from brokers.operations.conservation import Tally, Transfer, preflight
+from brokers.operations.risks import Risk, risk_refusal
+from brokers.shared.naming import queue_name
+from brokers.shared.translatable import gettext as _
+
+MAX_ROUTED_KEYS: Final = 20
+"""Routing keys that are traced one by one. With more, every queue behind the exchange counts as a destination."""
+MAX_SINGLE_LOOKUPS: Final = 20
+"""With more destinations, one list of all queues is cheaper than a request for each."""
+RECHECK_INTERVAL_S: Final = 1.0
+RECHECK_BACKOFF_FACTOR: Final = 4
+KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})
+AMQP10_TYPE: Final = "amqp-1.0"
+AMQP10_HEADER_PREFIXES: Final = ("x-amqp-1.0-", "x-opt-")
+"""RabbitMQ derives these from AMQP 1.0 sections (rabbitmq.com/docs/conversions)."""
+
+
+class Load(TypedDict):
+    """The messages that one queue receives. A plan stores these by queue name in ``params["destinations"]``."""
+
+    messages: int
+    bytes: int
+    is_exact: bool
+    """False if the numbers are an upper bound."""
+
+
+class Sample:
+    """The first messages of a selection of ``total``, grouped by routing key or by destination queue."""
+
+    def __init__(self, total: int) -> None:
+        self.total = total
+        self.counts: Counter[str] = Counter()
+        self.sizes: Counter[str] = Counter()
+        self.priorities: set[int] = set()
+        self.amqp10_messages = 0
+
+    def add(self, key: str, message: Message) -> None:
+        self.counts[key] += 1
+        self.sizes[key] += message["payload_bytes"]
+        properties = message["properties"]
+        priority = properties.get("priority")
+        self.priorities.add(priority if isinstance(priority, int) else 0)
+        self.amqp10_messages += properties.get("type") == AMQP10_TYPE or any(
+            name.startswith(AMQP10_HEADER_PREFIXES) for name in message["headers"]
+        )
+
+    @property
+    def uninspected(self) -> int:
+        return max(0, self.total - self.counts.total())
+
+    def load(self, keys: Collection[str], *, is_exact: bool = True) -> Load:
+        """Return the load of a queue that receives ``keys``, and possibly every uninspected message."""
+        projected_bytes = self.sizes.total() * self.uninspected // max(1, self.counts.total())
+        return Load(
+            messages=sum(self.counts[key] for key in keys) + self.uninspected,
+            bytes=sum(self.sizes[key] for key in keys) + projected_bytes,
+            is_exact=is_exact,
+        )
+
+    def under(self, key: str) -> Sample:
+        """Return the whole selection as if it were inspected and every message had ``key``."""
+        load, merged = self.load(self.counts), Sample(self.total)
+        merged.counts[key], merged.sizes[key] = load["messages"], load["bytes"]
+        return merged
+
+    def loads_by_key(self, more_queues: Iterable[str] = ()) -> dict[str, Load]:
+        """Return the loads if each key names a queue. ``more_queues`` may receive uninspected messages."""
+        names = {*self.counts, *(more_queues if self.uninspected else ())} - {""}
+        is_exact = not self.uninspected or len(names) == 1
+        return {name: self.load([name], is_exact=is_exact) for name in sorted(names)}
+
+    def alteration_risks(self, row: models.Cluster) -> tuple[Risk, ...]:
+        """Return the risk of republishing AMQP 1.0 messages, which only RabbitMQ accepts, over AMQP 0-9-1."""
+        if not self.amqp10_messages or row.kind != models.Cluster.Kind.RABBITMQ:
+            return ()
+        text = _(
+            "Messages that were published with AMQP 1.0: at least %s. The console republishes them with AMQP "
+            "0-9-1, which drops or changes fields such as subject, group-sequence and typed IDs. Use an AMQP 1.0 "
+            "client or shovel to preserve them."
+        )
+        return (Risk("alteration", text % f"{self.amqp10_messages:,}"),)
+
+
+def loads_through(cluster: Cluster, vhost: str, exchange: str, sample: Sample) -> dict[str, Load]:
+    """Return the load of each queue that ``exchange`` can route the messages to. ``sample`` is by routing key."""
+    if not exchange:
+        return sample.loads_by_key()
+    topology = cluster.topology()
+    queues, exchange_types = _reachable(topology, vhost, exchange)
+    if (histories := cluster.histories()) is not None:
+        # A history is meant to discard old messages, and only holds copies of what its queue receives.
+        queues -= {histories.place(key) for key in histories.kept() if key[0] == vhost}
+    routed = None
+    if queues and exchange_types <= KEY_ROUTED_TYPES:
+        routed = _keys_by_queue(topology, vhost, exchange, sample.counts)
+    if routed is None:
+        return {name: sample.load(sample.counts, is_exact=False) for name in sorted(queues)}
+    loads = {name: sample.load(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)}
+    return {name: load for name, load in loads.items() if load["messages"]}
+
+
+def _keys_by_queue(
+    topology: Topology, vhost: str, exchange: str, keys: Collection[str]
+) -> Mapping[str, list[str]] | None:
+    """Return the routing keys that reach each queue, or None if they cannot be traced."""
+    if len(keys) > MAX_ROUTED_KEYS:
+        return None
+    keys_by_queue = defaultdict(list)
+    try:
+        for key in keys:
+            for reached in topology.route(vhost, exchange, key).reached:
+                keys_by_queue[reached.queue].append(key)
+    except NotNow:
+        raise
+    except Refused:  # only the broker knows the route
+        return None
+    return keys_by_queue
+
+
+def _reachable(topology: Topology, vhost: str, start: str) -> tuple[set[str], set[str]]:
+    """Return the queues behind an exchange, and the types of the exchanges on the way."""
+    queues, types, seen, pending = set[str](), set[str](), {start}, [start]
+    while pending:
+        try:
+            exchange = topology.exchange(vhost, pending.pop())
+        except NotFound:  # an alternate exchange does not have to exist
+            continue
+        types.add(exchange.type)
+        bindings = list(_bindings_from(topology, vhost, exchange.name))
+        queues |= {binding.destination for binding in bindings if binding.kind == "queue"}
+        following = {binding.destination for binding in bindings if binding.kind != "queue"}
+        following |= {exchange.alternate} if exchange.alternate else set()
+        pending += following - seen
+        seen |= following
+    return queues, types
+
+
+def _bindings_from(topology: Topology, vhost: str, exchange: str) -> Iterator[Binding]:
+    page = topology.bindings(vhost, source=exchange)
+    yield from page.rows
+    for first in range(ALL.count, page.total, ALL.count):
+        yield from topology.bindings(vhost, source=exchange, query=Query(first=first, count=ALL.count)).rows
+
+
+def planned(loads: Mapping[str, Load], sample: Sample, origins: Iterable[str]) -> dict[str, Any]:
+    """Return the parameters that ``Destinations`` reads. ``origins`` are destinations that held the messages."""
+    return {
+        "destinations": dict(loads),
+        "returns_to": sorted(loads.keys() & set(origins)),
+        "priorities": sorted(sample.priorities),
+    }
+
+
+class Destinations:
+    """The destination queues in ``vhost`` of an operation whose ``params`` include those of ``planned``."""
+
+    def __init__(self, cluster: Cluster, vhost: str, params: Params) -> None:
+        self._cluster = cluster
+        self._vhost = vhost
+        self._params = params
+        self._loads: Mapping[str, Load] = params.get("destinations", {})
+        self._next_check = 0.0
+
+    def transfers(self) -> list[Transfer]:
+        """Describe the whole selection, with the current settings and counts of the destinations."""
+        queues = self._existing_queues()
+        if not queues:
+            return []
+        source = self._cluster.queue(self._params["vhost"], self._params["name"])
+        behaviors = self._cluster.topology().behaviors([source, *queues])
+        transfers = []
+        for queue in queues:
+            load, behavior = self._loads[queue.name], behaviors[queue.key]
+            transfers.append(
+                Transfer(
+                    self._recount(queue, load) if behavior.is_bounded else queue,
+                    behavior,
+                    load["messages"],
+                    load["bytes"],
+                    source=behavior if queue.name in self._params["returns_to"] else behaviors[source.key],
+                    priorities=frozenset(self._params["priorities"]),
+                )
+            )
+        return transfers
+
+    def recheck(self, count_handled: Callable[[], int]) -> None:
+        """Raise ``Impossible`` if a risk has appeared that was not accepted. Checks at most once per interval.
+
+        ``count_handled`` is called after the destinations are read, so that no message counts both as present and
+        as still to come.
+        """
+        started = time.monotonic()
+        if started < self._next_check:
+            return
+        transfers, handled = self.transfers(), count_handled()
+        risks = [risk for transfer in transfers for risk in preflight(_remainder(transfer, handled))]
+        refuse(risk_refusal(risks, self._params))
+        # Many destinations make a check slow, and the run must still get most of the time.
+        now = time.monotonic()
+        self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
+
+    def tallies(self, undelivered: int) -> Iterator[Tally]:
+        """Count the messages of each destination that may have dropped some after confirming them."""
+        is_loss_accepted = "loss" in (self._params.get("accept_risks") or ())
+        for transfer in self.transfers():
+            queue, settings = transfer.destination, transfer.behavior.settings
+            load = self._loads[queue.name]
+            # With consumers, a low count is no evidence of loss.
+            if queue.consumers or settings.stream or not load["is_exact"]:
+                continue
+            is_full = settings.max_length is not None and (queue.messages or 0) >= settings.max_length
+            is_limited_by_size = settings.max_bytes is not None and is_loss_accepted
+            if settings.overflow is Overflow.DROP_HEAD and (is_full or is_limited_by_size):
+                yield Tally(queue_name(*queue.key), load["messages"] - undelivered, queue.messages)
+
+    def _recount(self, queue: Queue, load: Load) -> Queue:
+        queue = self._cluster.recount(queue)
+        if queue.bytes is None and queue.messages is not None:
+            # The statistics do not include these messages yet, so assume that they resemble the selection.
+            return replace(queue, bytes=queue.messages * load["bytes"] // max(1, load["messages"]))
+        return queue
+
+    def _existing_queues(self) -> list[Queue]:
+        keys: list[QueueKey] = [(self._vhost, name) for name in self._loads]
+        if len(keys) > MAX_SINGLE_LOOKUPS:
+            listed = {queue.key: queue for queue in self._cluster.snapshot().queues}
+            return [listed[key] for key in keys if key in listed]
+        queues = []
+        for key in keys:
+            try:
+                queues.append(self._cluster.queue(*key))
+            except NotFound:  # the run reports its messages as unroutable
+                continue
+        return queues
+
+
+def _remainder(transfer: Transfer, handled: int) -> Transfer:
+    """Return a lower bound of the rest of ``transfer``: each handled message may have gone to its destination."""
+    total, queue = transfer.messages or 0, transfer.destination
+    messages = max(0, total - handled)
+    # Counts are unknown during a leader election, which is no reason to stop.
+    queue = replace(queue, messages=queue.messages or 0, bytes=queue.bytes or 0)
+    size = (transfer.bytes or 0) * messages // max(1, total)
+    return replace(transfer, destination=queue, messages=messages, bytes=size)
