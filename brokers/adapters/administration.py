@@ -32,6 +32,10 @@ class Administration(ABC):
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
         """Set ``max-connections`` or ``max-queues``; None takes one away, what is left out stays."""
 
+    def stored_limits(self, vhost: str) -> Mapping[str, int]:
+        """Return the limits of a virtual host exactly as they are stored, including negative ("unlimited") ones."""
+        return next((row.limits for row in self.vhosts() if row.name == vhost), {})
+
     @abstractmethod
     def users(self) -> tuple[User, ...]:
         """All users of the broker, by name."""

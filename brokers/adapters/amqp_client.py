@@ -79,6 +79,10 @@ class DeliveredMessage:
     """The tag of the consumer that it was sent to."""
 
     @property
+    def properties(self) -> BasicProperties:
+        return decode_properties(self.header)
+
+    @property
     def headers(self) -> dict[str, object]:
         """Return the application headers, decoded from the content header."""
         return dict(decode_properties(self.header).headers or {})
@@ -332,6 +336,14 @@ class AmqpClient:
         """Reject a delivery without requeueing it, so that the broker dead-letters or drops the message."""
         self._held -= 1
         self._send_method(methods.BasicReject(tag, requeue=False))
+
+    def requeue_all(self) -> None:
+        """Return all unacknowledged deliveries to their queues. The consumers must have been cancelled."""
+        self._waiting.clear()
+        self._waiting_size = self._allowance = 0
+        if self._held:
+            self._held = 0
+            self._send_method(methods.BasicNack(0, multiple=True, requeue=True))
 
     def ack_all(self) -> None:
         """Have a stream send more. It keeps what is acknowledged, and looks for more at each answer: so there is

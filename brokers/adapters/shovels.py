@@ -26,6 +26,19 @@ class ShovelRoute:
     target: Sequence[str] = field(default=(), repr=False)
     pause: int = 1
     """Seconds from a broken connection to the next try."""
+    max_messages: int | None = None
+    """The shovel deletes itself after transferring this number of messages. A reconnect restarts the count."""
+    is_local: bool = False
+    """Use the ``local`` protocol, which does not convert messages. Both ends must be in this cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """A client or shovel, and the queue or exchange that it uses. If both are None, it may use any queue."""
+
+    client: str
+    queue: str | None = None
+    exchange: str | None = None
 
 
 def client_name(shovel: str) -> str:
@@ -68,3 +81,18 @@ class Shovels(ABC):
     @abstractmethod
     def stop(self, vhost: str, name: str) -> None:
         """End it. Raises ``NotFound``."""
+
+    def supports_local(self) -> bool:
+        """Return whether ``start`` accepts a route with ``is_local``."""
+        return False
+
+    def local_endpoints(self, vhost: str) -> Sequence[Endpoint]:
+        """Return the ends that ``local`` shovels have in ``vhost``, wherever the shovels are defined.
+
+        These ends have no connection, so they cannot be closed, and ``max-connections`` does not apply to them.
+        """
+        return ()
+
+    def lossy_publishers(self, vhost: str) -> Sequence[Endpoint]:
+        """Return the connected publishers whose protocol has message properties that AMQP 0-9-1 lacks."""
+        return ()

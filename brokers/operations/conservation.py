@@ -39,6 +39,10 @@ class Transfer:
     """The distinct values of the ``priority`` property; None if the messages were not inspected."""
     requeues_rejected: bool = False
     """True if a message that the destination rejects is requeued at the source, where that counts as a delivery."""
+    retries_rejected: bool = False
+    """True if later messages are sent while a rejected message waits for its retry, as a shovel does."""
+    lacks_dead_letter_exchange: bool = False
+    """True if the destination names a dead-letter exchange that exists only at the source."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,11 +91,19 @@ def preflight(transfer: Transfer) -> Iterator[Risk]:
     if transfer.messages == 0:
         return
     name = queue_name(*transfer.destination.key)
-    for check in (_length_risk, _ttl_risk, _expiry_risk, _deduplication_risk, _delivery_limit_risk):
+    for check in (
+        _length_risk,
+        _ttl_risk,
+        _expiry_risk,
+        _deduplication_risk,
+        _delivery_limit_risk,
+        _dead_letter_risk,
+    ):
         if text := check(transfer):
             yield Risk("loss", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
-    if text := _priority_risk(transfer):
-        yield Risk("reordering", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+    for check in (_priority_risk, _retry_risk):
+        if text := check(transfer):
+            yield Risk("reordering", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
 
 
 def reconcile(tally: Tally) -> Iterator[str]:
@@ -109,7 +121,7 @@ def reconcile(tally: Tally) -> Iterator[str]:
         yield _("%(queue)s still holds messages that were already delivered: %(left)s.") % values
 
 
-def _exceeded_limit(transfer: Transfer) -> str:
+def exceeded_limit(transfer: Transfer) -> str:
     """Return the length limit that the transfer could exceed, as ``name: value``, or ``""``."""
     settings, queue = transfer.behavior.settings, transfer.destination
     max_bytes = settings.retention_bytes if settings.stream else settings.max_bytes
@@ -129,7 +141,7 @@ def _exceeded_limit(transfer: Transfer) -> str:
 
 
 def _length_risk(transfer: Transfer) -> str:
-    limit = _exceeded_limit(transfer)
+    limit = exceeded_limit(transfer)
     if not limit:
         return ""
     if transfer.behavior.settings.overflow is Overflow.DROP_HEAD:
@@ -186,6 +198,33 @@ def _delivery_limit_risk(transfer: Transfer) -> str:
             "it drops a message after %s redeliveries. Raise delivery-limit or set a dead-letter exchange first."
         )
         % f"{settings.delivery_limit:,}"
+    )
+
+
+def _dead_letter_risk(transfer: Transfer) -> str:
+    exchange = transfer.behavior.settings.dead_letter_exchange
+    if transfer.lacks_dead_letter_exchange:
+        return (
+            _("its dead-letter exchange %s does not exist, so dead letters are dropped. Create it first.")
+            % exchange
+        )
+    had_exchange = transfer.source is not None and transfer.source.settings.dead_letter_exchange is not None
+    if had_exchange and exchange is None and transfer.behavior.ttl is not None:
+        return _(
+            "it drops expired messages, which the source dead-letters. Set a dead-letter exchange first."
+        )
+    return ""
+
+
+def _retry_risk(transfer: Transfer) -> str:
+    is_retried = transfer.retries_rejected and transfer.behavior.settings.rejects_publishes
+    if not is_retried or not (limit := exceeded_limit(transfer)):
+        return ""
+    return (
+        _(
+            "it rejects messages over its limit (%s), and later messages can overtake them. Raise the limit first."
+        )
+        % limit
     )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -13,9 +12,9 @@ from brokers import models
 from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, Refused
 from brokers.adapters.content import Definitions
 from brokers.adapters.listing import ALL
-from brokers.adapters.rabbitmq.policies import FOREIGN
+from brokers.adapters.rabbitmq.policies import FOREIGN, policy_of
 from brokers.adapters.shovels import PREFIX, lasting
-from brokers.adapters.topology import RESERVED_PREFIX, Binding, Topology
+from brokers.adapters.topology import RESERVED_PREFIX, Binding, Policy, Topology
 from brokers.backups.difference import Names, difference, listed
 from brokers.operations import counted
 from brokers.operations.base import (
@@ -23,45 +22,106 @@ from brokers.operations.base import (
     QUEUE,
     Impossible,
     Job,
-    LongKind,
     Params,
     Plan,
     QueueKind,
     Step,
     refuse,
 )
+from brokers.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.operations.inspection import (
+    Contents,
+    alteration_risks,
+    as_json,
+    count_exactly,
+    describe_inspection,
+    inspect_queues,
+    uninspected,
+)
 from brokers.operations.move_plan import (
     Arrival,
     Users,
-    delivery_limit,
     newly_limited,
+    planned_queue,
+    queue_limit_refusal,
     refusal,
     takes_about,
     type_of,
-    would_lose,
 )
-from brokers.operations.move_way import (
-    APART,
-    DELETED,
-    QUIET,
-    TYPES,
-    MoveProgress,
-    Passage,
-    Way,
-    carrier,
-    outage,
-    rest,
-    under_way,
+from brokers.operations.move_run import (
+    MoveRun,
+    count_arrivals,
+    describe_transfers,
+    find_leftovers,
+    find_queues,
+    lossy_publishers,
 )
+from brokers.operations.move_way import QUIET, TYPES, Passage, carrier, under_way
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import some
+from brokers.operations.risks import ACCEPT_RISKS
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_lazy, gettext_noop, joined, ngettext
+from brokers.shared.translatable import gettext_lazy, gettext_noop
 
 
-class MoveQueue(QueueKind, LongKind):
+class Move(MessageTransfer):
+    """The parts that moving a queue and moving a virtual host have in common."""
+
+    unit = ""
+    goes_on = True
+    settle_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
+
+    def halt(self, cluster: Cluster, job: Job) -> None:
+        Passage.of(cluster, job.params).close()
+
+    def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
+        return count_arrivals(Passage.of(cluster, params), result)
+
+    def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return find_leftovers(Passage.of(cluster, params), result)
+
+
+def _with_inspection(plan: Plan, row: models.Cluster, passage: Passage, queues: Sequence[Queue]) -> Plan:
+    """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
+    contents = inspect_queues(passage.source, queues)
+    lines, warnings = list(describe_inspection(passage.source, contents)), []
+    if row.kind == models.Cluster.Kind.RABBITMQ:
+        lines.append(
+            _(
+                "The shovel uses AMQP 0-9-1. Messages that were published with AMQP 1.0 or MQTT 5 lose the "
+                "properties that AMQP 0-9-1 lacks, and not all such messages can be recognized."
+            )
+        )
+    if names := uninspected(contents):
+        text = _(
+            "Not all messages of %s could be inspected safely, so they were not checked for priorities or AMQP 1.0 "
+            "properties. A quorum queue of RabbitMQ 4 delivers priorities above 4 ahead of other messages."
+        )
+        warnings.append(text % some(names))
+    return replace(
+        plan,
+        lines=(*plan.lines, *lines),
+        warnings=(*plan.warnings, *warnings),
+        params={**plan.params, "contents": as_json(contents)},
+        risks=tuple(alteration_risks(passage.source, queues, contents, lossy_publishers(passage))),
+    )
+
+
+def _planned_sources(passage: Passage, params: Params, names: Sequence[str]) -> list[Queue]:
+    """Return the source queues with exact counts, and with exact sizes if the plan inspected all messages."""
+    sources = []
+    for queue in count_exactly(passage.source, find_queues(passage.source, passage.origin, names)):
+        contents = Contents.of(params, queue.name)
+        is_exact = contents.is_complete and contents.inspected >= (queue.messages or 0)
+        sources.append(
+            replace(queue, messages=contents.inspected, bytes=contents.bytes) if is_exact else queue
+        )
+    return sources
+
+
+class MoveQueue(QueueKind, Move):
     """Parameters: vhost, name; to_cluster (its slug), to_vhost, type (in RabbitMQ).
 
     A plan adds ``move``, which names all that is made for as long as it lasts, and ``inward``: whether the shovel
@@ -71,17 +131,14 @@ class MoveQueue(QueueKind, LongKind):
     name: ClassVar[str] = "move-queue"
     title = gettext_lazy("Move to another cluster")
     access = Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
-    said = gettext_noop(
-        "%(to)s is in %(cluster)s now. Nobody uses the old queue any more, and nothing is in it."
-    )
+    said = gettext_noop("Moved %(to)s to %(cluster)s.")
     parameters = takes(
         **QUEUE,
         to_cluster=TEXT,
         to_vhost=optional(TEXT),
         type=optional({"type": "string", "enum": ["", *TYPES, None]}, ""),
+        accept_risks=ACCEPT_RISKS,
     )
-    unit = ""
-    goes_on = True
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
         # The move creates the queue's bindings and dead-letter settings in the target, as ``Bind`` would.
@@ -108,8 +165,8 @@ class MoveQueue(QueueKind, LongKind):
             raise Impossible(why % {"cluster": other.name, "vhost": fixed["to_vhost"]})
         arrival = Arrival.of(queue, cluster.topology(), there, fixed["to_vhost"], fixed["type"])
         passage = Passage(cluster, other, fixed)
-        if arrival.existing is not None or "x-overflow" in arrival.arguments:  # policies stay behind
-            refuse(_unsafe(passage, queue, arrival.existing))
+        refuse(queue_limit_refusal(there, fixed["to_vhost"], int(arrival.existing is None)))
+        [queue] = count_exactly(cluster, [queue])
         words = {
             "messages": counted.messages(queue.messages or 0),
             "time": takes_about(queue.messages or 0),
@@ -120,7 +177,8 @@ class MoveQueue(QueueKind, LongKind):
         }
         lines = [
             *arrival.lines(other.name),
-            _("%(messages)s move there in their order, in about %(time)s; so does what still comes.") % words,
+            _("%(messages)s will be moved in about %(time)s, followed by any that are published meanwhile.")
+            % words,
             _(
                 "A shovel in %(carrier)s does it. It reaches %(other)s at %(addresses)s, as a user that is made "
                 "for this and may use nothing else."
@@ -136,72 +194,43 @@ class MoveQueue(QueueKind, LongKind):
         ]
         basis = {"queue": sorted(arrival.arguments), "there": arrival.existing is not None}
         warnings = tuple(arrival.warnings(queue, there.topology()))
-        return Plan(tuple(lines), warnings, basis, fixed)
+        return _with_inspection(Plan(tuple(lines), warnings, basis, fixed), row, passage, [queue])
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
+        passage = Passage.of(cluster, params)
+        for source in _planned_sources(passage, params, [params["name"]]):
+            arrival = Arrival.of(source, cluster.topology(), passage.target, passage.end, params["type"])
+            existing = count_exactly(passage.target, [arrival.existing] if arrival.existing else [])
+            pair = source, next(iter(existing), arrival.destination)
+            exchanges = [exchange.name for exchange in arrival.exchanges]
+            yield from describe_transfers(passage, params, [pair], new_exchanges=exchanges).values()
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         name, passage = job.params["name"], Passage.of(cluster, job.params)
-        way, progress = Way(passage, name), MoveProgress(job.cursor)
-        if not progress.over and not passage.is_open():
+        if not job.cursor:
             queue = cluster.queue(passage.origin, name)
-            topology = cluster.topology()
-            arrival = Arrival.of(queue, topology, passage.target, passage.end, job.params["type"])
+            arrival = Arrival.of(queue, cluster.topology(), passage.target, passage.end, job.params["type"])
             arrival.make(passage.target.topology())
-            passage.open()
-            way.open()
-        while not progress.over:
-            began = time.monotonic()
-            yield _look(passage, way, progress)
-            rest(began)
-        passage.close()
-        return {"to": queue_name(passage.end, name), "cluster": passage.there}
-
-    def halt(self, cluster: Cluster, job: Job) -> None:
-        Passage.of(cluster, job.params).close()
+        cursor = yield from MoveRun(passage, job.params, job.cursor).steps()
+        refuse(cursor["failed"].get(name, ""))
+        return {
+            "to": queue_name(passage.end, name),
+            "cluster": passage.there,
+            "failed": {},
+            "baselines": cursor["baselines"],
+        }
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {"left": cursor.get("left")}
 
 
-def _unsafe(passage: Passage, queue: Queue, existing: Queue | None) -> str:
-    """What ``Way.open`` will refuse, as far as can be told before: a new queue will be like the old one."""
-    end, new = (passage.source, queue) if existing is None else (passage.target, existing)
-    if new.max_length is None and new.max_bytes is None:
-        return ""
-    return would_lose(delivery_limit(passage.source.topology(), queue.key), end.topology(), new.key)
-
-
-def _look(passage: Passage, way: Way, progress: MoveProgress) -> Step:
-    """How far it is now. Raises ``Refused`` when it leads to nothing."""
-    try:
-        passage.target.queue(passage.end, way.queue)
-    except NotFound as error:
-        raise Refused(_(DELETED)) from error
-    connected = way.name in passage.connected()
-    try:
-        queue = passage.source.queue(passage.origin, way.queue)
-    except NotFound:  # somebody has deleted it: nothing is left to move
-        progress.over = True
-        return progress.step()
-    if queue.messages is None:
-        raise NotNow(_("nobody tells what is left in the old queue: its node does not run"))
-    refuse(way.danger())
-    users = Users.of([queue], passage.source, way.name)
-    if progress.saw(queue.messages, queue.counts.get("published"), users, connected=connected):
-        raise Refused(passage.unconnected())
-    return progress.step()
-
-
 MOST: Final = 1000
 """Queues that are moved at a time: each has a shovel of its own."""
-TURN: Final = 1.0
-"""Seconds after which is written down how many shovels there are."""
-NAMED: Final = 50
-"""Queues whose figures are kept with the operation."""
 TAKEN: Final = frozenset({"operator_policy", "vhost-limits"})
 """Parameters that go along. Shovels and upstreams stay: twice they would do their work twice."""
 
 
-class MoveVHost(LongKind):
+class MoveVHost(Move):
     """Parameters: vhost, to_cluster (its slug), type (of its queues in RabbitMQ).
 
     A plan adds ``names``, those of the queues that move, and what ``Passage`` needs.
@@ -211,11 +240,12 @@ class MoveVHost(LongKind):
     title = gettext_lazy("Move a virtual host to another cluster")
     access = ADMINISTERS_CLUSTER
     parameters = takes(
-        vhost=TEXT, to_cluster=TEXT, type=optional({"type": "string", "enum": ["", *TYPES, None]}, "")
+        vhost=TEXT,
+        to_cluster=TEXT,
+        type=optional({"type": "string", "enum": ["", *TYPES, None]}, ""),
+        accept_risks=ACCEPT_RISKS,
     )
     done_to = "{vhost}"
-    unit = ""
-    goes_on = True
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
         yield Access(administers=(Resource(cluster=params["to_cluster"]),))
@@ -243,6 +273,8 @@ class MoveVHost(LongKind):
         content = passage.target.content()
         present, fitting = content.definitions()[1], content.fitting(given)
         found, to_rabbitmq = difference(fitting, present), other.kind == models.Cluster.Kind.RABBITMQ
+        refuse(queue_limit_refusal(passage.target, vhost, len(found.missing.get("queues", ()))))
+        moving = count_exactly(cluster, moving)
         messages = sum(queue.messages or 0 for queue in moving)
         words = {
             "cluster": other.name,
@@ -278,69 +310,131 @@ class MoveVHost(LongKind):
             _("All that is here stays, the queues empty. The way back is the same, from there."),
         ]
         warnings = [
-            *_staying(passage, queues),
+            *_staying(queues),
             *_differing(found.different, other.name),
             *(_untyped(moving, given, present) if to_rabbitmq else ()),
             *(_passed_over(moving, fitting) if to_rabbitmq else ()),
             *(_mirrored(moving, given, fitting) if not fixed["type"] else ()),
         ]
-        return Plan(tuple(lines), tuple(warnings), {"queues": fixed["names"]}, fixed)
+        plan = Plan(tuple(lines), tuple(warnings), {"queues": fixed["names"]}, fixed)
+        return _with_inspection(plan, row, passage, moving)
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
+        passage = Passage.of(cluster, params)
+        content, topology = passage.target.content(), passage.target.topology()
+        definitions = content.fitting(definitions_of(cluster, passage.origin, passage.target, params["type"]))
+        # The import keeps a policy that already exists at the destination.
+        kept = {
+            (policy.name, policy.operator) for policy in topology.policies() if policy.vhost == passage.end
+        }
+        policies = [policy for policy in _policies(definitions) if (policy.name, policy.operator) not in kept]
+        existing = [queue for queue in _queues(passage.target, passage.end) if not queue.exclusive]
+        existing = count_exactly(passage.target, existing)
+        destinations = {
+            entry["name"]: planned_queue(
+                passage.end, entry["name"], entry["arguments"], is_durable=entry.get("durable", True)
+            )
+            for entry in definitions["queues"]
+        } | {queue.name: queue for queue in existing}
+        pairs = [
+            (source, destinations[source.name])
+            for source in _planned_sources(passage, params, params["names"])
+            if source.name in destinations
+        ]
+        exchanges = [entry["name"] for entry in definitions["exchanges"]]
+        yield from describe_transfers(passage, params, pairs, policies, exchanges).values()
+        # The new policies also apply to the messages that are already at the destination.
+        before, after = topology.behaviors(existing), topology.behaviors(existing, policies)
+        for queue in existing:
+            if before[queue.key] != after[queue.key]:
+                emptied = replace(queue, messages=0, bytes=0)
+                yield Transfer(emptied, after[queue.key], queue.messages, queue.bytes, before[queue.key])
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         passage = Passage.of(cluster, job.params)
-        ways = [Way(passage, name, f"-{number}") for number, name in enumerate(job.params["names"])]
-        cursor = {"opened": 0, "failed": {}, "outages": {}, "rows": [], "queues": len(ways), **job.cursor}
+        cursor = {"queues": len(job.params["names"]), **job.cursor}
         if "conflicts" not in cursor:
             given = definitions_of(cluster, passage.origin, passage.target, job.params["type"])
-            cursor["conflicts"] = list(passage.target.content().import_definitions(given).conflicts)[:NAMED]
-            # Counted before: the first shovels are done when the last ones begin.
-            queues, names = _queues(cluster, passage.origin), set(job.params["names"])
-            cursor["most"] = sum(queue.messages or 0 for queue in queues if queue.name in names)
+            try:
+                cursor["conflicts"] = list(passage.target.content().import_definitions(given).conflicts)
+            except NotNow:
+                raise
+            except Refused as error:
+                # Without all of its definitions, the destination could route or dead-letter messages differently.
+                missing = _missing_definitions(passage, job.params)
+                raise Refused(
+                    _("No message was moved, because the import failed (%(error)s). Missing: %(missing)s.")
+                    % {"error": error, "missing": ", ".join(missing)}
+                ) from error
+            queues = find_queues(cluster, passage.origin, job.params["names"])
+            cursor["most"] = sum(queue.messages or 0 for queue in queues)
             yield Step(dict(cursor), note=_("the definitions are there"))
-        if not cursor.get("over") and not passage.is_open():  # at first, and after a pause
-            cursor["opened"], cursor["policies"] = 0, passage.policies()
-            passage.open()
-        while cursor["opened"] < len(ways):
-            began = time.monotonic()
-            while cursor["opened"] < len(ways) and time.monotonic() - began < TURN:
-                way = ways[cursor["opened"]]
-                try:
-                    if way.queue not in cursor["failed"]:
-                        way.open()
-                except (NotFound, Refused) as error:
-                    cursor["failed"] = {**cursor["failed"], way.queue: str(error)}
-                cursor["opened"] += 1
-            note = _("%(done)s of %(count)s queues have a shovel")
-            words = {"done": f"{cursor['opened']:,}", "count": f"{len(ways):,}"}
-            yield Step(dict(cursor), note=note % words)
-        progress = MoveProgress(cursor)
-        while not progress.over:
-            began = time.monotonic()
-            step = _vhost_look(passage, ways, progress, cursor)
-            cursor = dict(step.cursor)
-            yield step
-            rest(began)
-        passage.close()
-        if cursor["failed"]:
-            raise Refused(_said(cursor["failed"]))
-        return {**self.so_far(cursor), "cluster": passage.there}
+        cursor = yield from MoveRun(passage, job.params, cursor).steps()
+        return {**self.so_far(cursor), "cluster": passage.there, "baselines": cursor["baselines"]}
 
-    def halt(self, cluster: Cluster, job: Job) -> None:
-        Passage.of(cluster, job.params).close()
+    def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        passage = Passage.of(cluster, params)
+        yield from super().other_problems(cluster, params, result)
+        for definition in _missing_definitions(passage, params):
+            yield _("Missing at the destination: %s.") % definition
+        for queue in _queues(cluster, passage.origin):
+            if queue.name not in params["names"] and queue.messages and not refusal(queue):
+                yield (
+                    _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name
+                )
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """How many queues were to move, what is left in which, and why some did not."""
         return {name: cursor.get(name) for name in ("queues", "left", "failed", "conflicts")}
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        words = {**result, "queues": counted.queues(result["queues"])}
-        text = (
-            _("%(queues)s moved to %(cluster)s. What stays here is empty, and nobody uses it any more.")
-            % words
-        )
+        moved = counted.queues(result["queues"] - len(result.get("failed") or ()))
+        text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
         if result["conflicts"]:
             text += " " + _("Not made there: %s.") % some(result["conflicts"])
         return text
+
+
+def _policies(definitions: Definitions) -> Iterator[Policy]:
+    yield from map(policy_of, definitions["policies"])
+    for row in definitions["parameters"]:
+        if row["component"] == "operator_policy":
+            yield policy_of({**row["value"], "vhost": row["vhost"], "name": row["name"]}, operator=True)
+
+
+def _missing_definitions(passage: Passage, params: Params) -> list[str]:
+    """Read the definitions of the destination back, and return all those of the source that it lacks."""
+    content = passage.target.content()
+    wanted = content.fitting(definitions_of(passage.source, passage.origin, passage.target, params["type"]))
+    missing = difference(_comparable(wanted), _comparable(content.definitions()[1])).missing
+    return [f"{name} ({section})" for section in sorted(missing) for name in sorted(missing[section])]
+
+
+def _comparable(definitions: Definitions) -> Definitions:
+    """Omit the definitions that are auto-delete or not durable, and sort the arguments of bindings."""
+    transient = {
+        (row["vhost"], kind, row["name"])
+        for kind in ("queue", "exchange")
+        for row in definitions.get(f"{kind}s", ())
+        if row.get("auto_delete") or not row.get("durable", True)
+    }
+    return {
+        **definitions,
+        **{
+            f"{kind}s": [
+                row
+                for row in definitions.get(f"{kind}s", ())
+                if (row["vhost"], kind, row["name"]) not in transient
+            ]
+            for kind in ("queue", "exchange")
+        },
+        "bindings": [
+            {**row, "arguments": sorted(dict(row.get("arguments") or {}).items())}
+            for row in definitions.get("bindings", ())
+            if (row["vhost"], "exchange", row["source"]) not in transient
+            and (row["vhost"], row["destination_type"], row["destination"]) not in transient
+        ],
+    }
 
 
 def definitions_of(cluster: Cluster, vhost: str, there: Cluster, type_: str) -> Definitions:
@@ -433,58 +527,11 @@ def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     return [queue for queue in cluster.snapshot().application_queues if queue.vhost == vhost]
 
 
-def _vhost_look(
-    passage: Passage, ways: Iterable[Way], progress: MoveProgress, cursor: Mapping[str, Any]
-) -> Step:
-    """How far all of them are. One that leads to nothing is closed, and the others go on."""
-    here = {queue.name: queue for queue in _queues(passage.source, passage.origin)}
-    there = {queue.name for queue in _queues(passage.target, passage.end)}
-    connected, now = passage.connected(), time.time()
-    failed, outages = dict(cursor["failed"]), {}
-    policies = passage.policies()  # to ask for each queue at each look would take too long
-    for way in ways:
-        if way.queue in failed or way.queue not in here:
-            continue
-        if apart := outage(cursor["outages"].get(way.queue, []), now, connected=way.name in connected):
-            outages[way.queue] = apart
-        if way.queue not in there:
-            failed[way.queue] = _(DELETED)
-        elif apart and apart[0] > APART:
-            failed[way.queue] = passage.unconnected()
-        elif policies != cursor.get("policies") and (why := way.danger()):
-            failed[way.queue] = why
-        else:
-            continue
-        way.close()
-    moving = [here[way.queue] for way in ways if way.queue in here and way.queue not in failed]
-    users = Users.of(moving, passage.source, passage.name)
-    # What nobody can count is not nothing.
-    left = sum(1 if queue.messages is None else queue.messages for queue in moving)
-    published = sum(queue.counts.get("published", 0) for queue in moving)
-    progress.saw(left, published, users, connected=all(last < now for _seconds, last in outages.values()))
-    rows = [
-        [queue.name, queue.messages, joined("; ", _use_of(queue, users))]
-        for queue in sorted(moving, key=lambda queue: -(queue.messages or 0))
-        if queue.messages != 0 or any(_use_of(queue, users))
-    ]
-    seen = {"failed": failed, "outages": outages, "policies": policies, "rows": rows[:NAMED]}
-    return progress.step(**{**cursor, **seen})
-
-
-def _use_of(queue: Queue, users: Users) -> Iterator[str]:
-    """Who still uses one of the old queues."""
-    if queue.name in users.by_queue:
-        yield users.by_queue[queue.name]
-    if queue.publish_rate:
-        yield _("still filled")
-
-
-def _staying(passage: Passage, queues: Iterable[Queue]) -> Iterator[str]:
+def _staying(queues: Iterable[Queue]) -> Iterator[str]:
     """What can't be moved, by the reason."""
     found: dict[str, list[str]] = defaultdict(list)
-    there = {queue.name: queue for queue in _queues(passage.target, passage.end)}
     for queue in queues:
-        if why := refusal(queue) or _unsafe(passage, queue, there.get(queue.name)):
+        if why := refusal(queue):
             found[why].append(queue.name)
     for why, names in found.items():
         yield _("The messages of %(names)s stay here. %(why)s") % {"names": some(names), "why": why}
@@ -544,14 +591,3 @@ def _untyped(queues: Sequence[Queue], given: Definitions, present: Definitions) 
                 "refuses them (406)."
             ) % {"names": some(names), "type": type_}
     yield from newly_limited(queues, types)
-
-
-def _said(failed: Mapping[str, str]) -> str:
-    """Why not all of it has moved."""
-    name, why = next(iter(failed.items()))
-    text = ngettext(
-        "All has moved but for %(count)s queue. %(name)s: %(why)s",
-        "All has moved but for %(count)s queues. %(name)s: %(why)s",
-        len(failed),
-    )
-    return text % {"count": f"{len(failed):,}", "name": name, "why": why}

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Self
 
-from brokers.adapters.base import Cluster, NotFound, Queue, QueueKey
+from brokers.adapters.base import Cluster, NotFound, Queue, Refused
 from brokers.adapters.clients import Clients, Connection, Consumer
 from brokers.adapters.listing import ALL, Query
-from brokers.adapters.shovels import PREFIX, client_name
+from brokers.adapters.shovels import PREFIX, Endpoint, Shovels, client_name
 from brokers.adapters.topology import RESERVED_PREFIX, Arguments, Binding, Exchange, Kind, Topology
 from brokers.operations.placement import some
 from brokers.shared.naming import queue_name
@@ -43,7 +43,9 @@ class Arrival:
         topology = there.topology()
         bindings = [replace(binding, vhost=vhost) for binding in _leading_to(queue, here)]
         sources = dict.fromkeys(binding.source for binding in bindings)
-        missing = [here.exchange(queue.vhost, name) for name in sources if not _has(topology, vhost, name)]
+        missing = [
+            here.exchange(queue.vhost, name) for name in sources if not has_exchange(topology, vhost, name)
+        ]
         arguments = topology.fitting(type_of(queue, type_), queue.arguments)
         try:
             existing = there.queue(vhost, queue.name)
@@ -59,6 +61,11 @@ class Arrival:
             tuple(bindings),
             existing,
         )
+
+    @property
+    def destination(self) -> Queue:
+        """The existing queue, or else the queue that ``make`` declares."""
+        return self.existing or planned_queue(self.vhost, self.name, self.arguments, is_durable=self.durable)
 
     def make(self, topology: Topology) -> None:
         """Declare it all; what is there already stays. Raises ``ClusterError``."""
@@ -114,11 +121,6 @@ class Arrival:
         ]:
             yield _("Policies stay behind. This queue goes by one that is not there: %s.") % ", ".join(
                 missing
-            )
-        if (letters := queue.dead_letter_exchange) and not _has(there, self.vhost, letters):
-            yield (
-                _("Its dead letters go to exchange %s, which is not there: make it first, or they are lost.")
-                % letters
             )
 
 
@@ -199,37 +201,6 @@ def newly_limited(queues: Iterable[Queue], types: Mapping[str, object]) -> Itera
         ) % some(names)
 
 
-def would_lose(limit: int | None, there: Topology, new: QueueKey) -> str:
-    """Why a shovel from a queue with this ``delivery_limit`` to ``new`` could lose messages; empty where it can't.
-    Raises ``ClusterError``.
-
-    It gives back what a full queue refuses, and gets it again at once: that uses up a delivery limit in a moment.
-    """
-    if limit is None:
-        return ""
-    found = _settings(there, new)
-    bounded = "max-length" in found or "max-length-bytes" in found
-    if not bounded or found.get("overflow", "drop-head") == "drop-head":
-        return ""
-    return (
-        _(
-            "The new queue refuses messages while it is full, and the old one gives them up after %s tries. First "
-            "lift the old one's delivery-limit, or have a queue there without a limit of length."
-        )
-        % f"{limit:,}"
-    )
-
-
-def delivery_limit(topology: Topology, queue: QueueKey) -> int | None:
-    """How often a message may be given back to a queue; None for any number of times. Raises ``ClusterError``."""
-    limit = _settings(topology, queue).get("delivery-limit")
-    return limit if isinstance(limit, int) and limit >= 0 else None
-
-
-def _settings(topology: Topology, queue: QueueKey) -> dict[str, object]:
-    return {one.name: one.value for one in topology.in_force(queue).settings}
-
-
 def type_of(queue: Queue, chosen: str) -> str:
     """What it is in RabbitMQ, whose quorum queues last and have no priorities: as ``chosen``, if it can be."""
     if queue.type == "stream":
@@ -260,7 +231,50 @@ def _leading_to(queue: Queue, topology: Topology) -> list[Binding]:
     return found
 
 
-def _has(topology: Topology, vhost: str, exchange: str) -> bool:
+def planned_queue(vhost: str, name: str, arguments: Arguments, *, is_durable: bool = True) -> Queue:
+    """Return the empty queue that a declaration with ``arguments`` creates."""
+    queue_type = str(arguments.get("x-queue-type", "quorum" if is_durable else "classic"))
+    return Queue(vhost, name, queue_type, is_durable, arguments=arguments)
+
+
+def clients_reaching(queue: Queue, endpoints: Sequence[Endpoint], topology: Topology) -> list[str]:
+    """Return the clients of the ``endpoints`` that use ``queue``, directly or through exchanges."""
+    # The default exchange ("") and an unknown target (None) reach every queue.
+    exchanges: set[str | None] = {"", None}
+    if any(endpoint.exchange for endpoint in endpoints):
+        exchanges |= {binding.source for binding in _leading_to(queue, topology)}
+        candidates = topology.exchanges(replace(ALL, vhost=queue.vhost)).rows
+        exchanges |= {row.name for row in candidates if row.alternate and row.alternate in exchanges}
+    return list(
+        dict.fromkeys(
+            endpoint.client
+            for endpoint in endpoints
+            if (endpoint.queue == queue.name if endpoint.queue else endpoint.exchange in exchanges)
+        )
+    )
+
+
+def shovels_of(cluster: Cluster) -> Shovels | None:
+    """Return the shovel adapter, or None for the embedded cluster, whose clients all use AMQP 0-9-1."""
+    try:
+        return cluster.shovels()
+    except Refused:
+        return None
+
+
+def queue_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str:
+    """Return the reason why ``max-queues`` does not allow ``added`` more queues in ``vhost``, or ``""``."""
+    row = next((row for row in cluster.administration().vhosts() if row.name == vhost), None)
+    limit = row.limits.get("max-queues") if row else None
+    if row is None or limit is None or not added or row.queues + added <= limit:
+        return ""
+    return _(
+        "The virtual host %(vhost)s is limited to %(limit)s queues (max-queues), but the operation needs "
+        "%(needed)s. Raise the limit first."
+    ) % {"vhost": vhost, "limit": f"{limit:,}", "needed": f"{row.queues + added:,}"}
+
+
+def has_exchange(topology: Topology, vhost: str, exchange: str) -> bool:
     try:
         topology.exchange(vhost, exchange)
     except NotFound:

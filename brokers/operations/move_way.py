@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from hashlib import sha256
 from math import ceil
 from typing import Any, Final, Self
 from urllib.parse import quote
@@ -21,8 +20,8 @@ from brokers.adapters.listing import ALL
 from brokers.adapters.shovels import PREFIX, ShovelRoute
 from brokers.adapters.topology import Binding, Exchange
 from brokers.operations import counted
-from brokers.operations.base import LATER, Params, Step, refuse
-from brokers.operations.move_plan import Users, delivery_limit, would_lose
+from brokers.operations.base import LATER, Params, Step
+from brokers.operations.move_plan import Users
 from brokers.operations.placement import cannot
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_noop, joined
@@ -99,12 +98,6 @@ class Passage:
         """Kept nowhere, and the same in each process that goes on with the move."""
         return salted_hmac("brokers.operations.move_way", self.name, algorithm="sha256").hexdigest()
 
-    def policies(self) -> str:
-        """A mark of those at both ends, which is another one when somebody has changed any."""
-        found = (*self.source.topology().policies(self.origin), *self.target.topology().policies(self.end))
-        rules = sorted(repr(replace(one, queues=0, exchanges=0)) for one in found)
-        return sha256(repr(rules).encode()).hexdigest()
-
     def connected(self) -> frozenset[str]:
         """The shovels that have reached both ends."""
         return self.carrier.shovels().connected(self.carried_in)
@@ -117,14 +110,15 @@ class Passage:
             "log says what is wrong."
         ) % {"time": APART, "addresses": ", ".join(self.addresses())}
 
-    def is_open(self) -> bool:
-        """Whether any shovel of it is there."""
-        return any(name.startswith(self.name) for name in self.carrier.shovels().started(self.carried_in))
+    def started(self) -> frozenset[str]:
+        """Return the names of this move's shovels, whether or not they are connected."""
+        names = self.carrier.shovels().started(self.carried_in)
+        return frozenset(name for name in names if name.startswith(self.name))
 
     def close(self) -> None:
         """Take away all that was made but for the queues. Raises ``ClusterError`` with what is left."""
         made: tuple[tuple[str, Callable[[], None]], ...] = (
-            (_("the shovel"), self._stop_shovels),
+            (_("the shovel"), self.stop_shovels),
             (_("the user"), lambda: self._other.administration().delete_user(self.name)),
             (_("the exchange"), self._delete_exchanges),
         )
@@ -143,12 +137,10 @@ class Passage:
                 % {"name": self.name, "left": joined("; ", left)}
             )
 
-    def _stop_shovels(self) -> None:
-        shovels = self.carrier.shovels()
-        for name in shovels.started(self.carried_in):
-            if name.startswith(self.name):
-                with suppress(NotFound):
-                    shovels.stop(self.carried_in, name)
+    def stop_shovels(self) -> None:
+        for name in self.started():
+            with suppress(NotFound):
+                self.carrier.shovels().stop(self.carried_in, name)
 
     def _delete_exchanges(self) -> None:
         topology = self.target.topology()
@@ -175,27 +167,17 @@ class Way:
         self.queue = queue
         self.name = passage.name + mark
 
-    def danger(self) -> str:
-        """Why messages could get lost on it, by the policies as they are now; empty where none can."""
-        return would_lose(self._limit(), self._passage.target.topology(), (self._passage.end, self.queue))
-
-    def _limit(self) -> int | None:
-        return delivery_limit(self._passage.source.topology(), (self._passage.origin, self.queue))
-
-    def open(self) -> None:
-        """Have the messages of the old queue carried to the new one, which is there. Raises ``Refused`` where
-        some could get lost."""
+    def open(self, delivery_limit: int | None, max_messages: int | None) -> None:
+        """Start the shovel. ``delivery_limit`` is that of the source; the destination must exist."""
         passage, topology = self._passage, self._passage.target.topology()
-        limit = self._limit()
-        refuse(would_lose(limit, topology, (passage.end, self.queue)))
         topology.declare_exchange(Exchange(passage.end, self.name, "fanout", auto_delete=True))
         topology.bind(Binding(passage.end, self.name, "queue", self.queue))
         uris = passage.uris()
-        ends = (uris, ()) if passage.inward else ((), uris)
-        route = ShovelRoute(self.queue, self.name, *ends)
+        source, target = (uris, ()) if passage.inward else ((), uris)
+        route = ShovelRoute(self.queue, self.name, source, target, max_messages=max_messages)
         # Each broken connection counts as a delivery of all that was on its way.
-        if limit is not None:
-            route = replace(route, pause=ceil(SPARING * APART / max(1, limit)))
+        if delivery_limit is not None:
+            route = replace(route, pause=ceil(SPARING * APART / max(1, delivery_limit)))
         passage.carrier.shovels().start(passage.carried_in, self.name, route)
 
     def close(self) -> None:
@@ -213,45 +195,52 @@ def outage(known: Sequence[float], now: float, *, connected: bool) -> Sequence[f
 
 
 class MoveProgress:
-    """How far a move is. Times are the console's, for another process to go on with."""
+    """Decides when the source queues are no longer in use. Times are wall-clock, so another process can resume.
+
+    Statistics are seconds old and omit most protocols, so the shovels are stopped for the second half of the quiet
+    period. Any message that arrives then stays in its queue, where the exact count shows it.
+    """
 
     def __init__(self, cursor: Mapping[str, Any]) -> None:
         self._most: int = cursor.get("most", 0)
-        """Messages that were left when most were."""
-        self._published: int | None = cursor.get("published")
+        """The largest backlog so far."""
+        self._activity: int | None = cursor.get("activity")
         self._quiet_since: float | None = cursor.get("quiet_since")
-        self._outage: Sequence[float] = cursor.get("outage", [])
         self.over: bool = cursor.get("over", False)
-        self._left, self._users, self._used, self._connected = 0, Users(), False, True
+        self.should_stop_shovels = False
+        self._left, self._is_used = 0, False
 
-    def saw(self, left: int, published: int | None, users: Users, *, connected: bool) -> bool:
-        """Note what is so now; whether the shovels have been unable to connect for too long."""
+    def observe(self, *, left: int, consumers: int, activity: int, has_shovels: bool) -> None:
+        """Record a poll. ``activity`` is any number that changes when messages pass through the source queues."""
         now = time.time()
-        self._outage = outage(self._outage, now, connected=connected)
-        self._left, self._users, self._connected = left, users, connected
-        self._used = bool(left or users.consumers or published != self._published)
-        self._quiet_since = None if self._used else self._quiet_since or now
-        self._published, self._most = published, max(self._most, left)
-        self.over = self._quiet_since is not None and now - self._quiet_since >= QUIET
-        return bool(self._outage) and self._outage[0] > APART
+        self._is_used = bool(left or consumers or activity != self._activity)
+        self._left, self._activity, self._most = left, activity, max(self._most, left)
+        self._quiet_since = None if self._is_used else self._quiet_since or now
+        if self._quiet_since is None:
+            self.should_stop_shovels = False
+            return
+        self.should_stop_shovels = has_shovels and now - self._quiet_since >= QUIET / 2
+        if self.should_stop_shovels:
+            self._quiet_since = now - QUIET / 2
+        self.over = not has_shovels and now - self._quiet_since >= QUIET
 
-    def step(self, **more: Any) -> Step:
-        """What there is to say; the cursor has ``more``, too."""
-        note = [_("%s left") % counted.messages(self._left), *self._users.words()]
-        if not self._connected:
+    def step(self, cursor: Mapping[str, Any], users: Users, *, is_connected: bool) -> Step:
+        """Return the step that reports the last poll, with this object's state added to ``cursor``."""
+        note = [_("%s left") % counted.messages(self._left), *users.words()]
+        if not is_connected:
             note.append(_("the shovel is connecting"))
-        elif not self._used:
-            note.append(_("nobody uses the old place"))
-        cursor = {
-            **more,
+        elif not self._is_used:
+            note.append(_("the source is idle"))
+        elif not self._left and len(note) == 1:
+            note.append(_("the source is still in use"))
+        state = {
             "left": self._left,
             "most": self._most,
-            "published": self._published,
+            "activity": self._activity,
             "quiet_since": self._quiet_since,
-            "outage": self._outage,
             "over": self.over,
         }
-        return Step(cursor, self._most - self._left, self._most or None, 0, joined("; ", note))
+        return Step({**cursor, **state}, self._most - self._left, self._most or None, 0, joined("; ", note))
 
 
 def immovable(row: models.Cluster) -> str:

@@ -3,7 +3,8 @@
 RabbitMQ can't change a queue's type, nor put one queue into another one's place at one moment. In between, what
 programs publish straight to the queue would be confirmed and lost, and so would be what consumers hold of it. So
 nobody else is let into the virtual host while it happens: nothing is confirmed that could get lost, and the order
-stays. Shovels would be kept out, too, so the console carries the messages itself.
+stays. A ``local`` shovel (RabbitMQ 4.2) transfers the messages, because it needs no connection and does not convert
+them. Without one, the console transfers them over AMQP 0-9-1.
 """
 
 from __future__ import annotations
@@ -13,15 +14,18 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from datetime import timedelta
 from hashlib import sha256
 from typing import Any, ClassVar, Final
+
+from django.utils import timezone
 
 from brokers import models
 from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import Cluster, ClusterError, NotFound, NotNow, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL
 from brokers.adapters.rabbitmq.policies import FOREIGN, set_by
-from brokers.adapters.shovels import PREFIX
+from brokers.adapters.shovels import PREFIX, Endpoint, ShovelRoute
 from brokers.adapters.topology import Binding, Exchange, Policy
 from brokers.operations import bulk, counted, move_plan
 from brokers.operations.base import (
@@ -29,19 +33,38 @@ from brokers.operations.base import (
     WRITES_CLUSTER,
     Impossible,
     Job,
-    LongKind,
     Params,
     Plan,
     Step,
     refuse,
 )
 from brokers.operations.bulk import called, keys_of
-from brokers.operations.move_plan import Users
+from brokers.operations.conservation import MessageTransfer, Tally, Transfer, exceeded_limit, preflight
+from brokers.operations.inspection import (
+    Contents,
+    alteration_risks,
+    as_json,
+    consume_and_requeue,
+    count_exactly,
+    describe_inspection,
+    inspect_queues,
+    uninspected,
+    with_counts,
+)
+from brokers.operations.move_plan import (
+    Users,
+    clients_reaching,
+    planned_queue,
+    queue_limit_refusal,
+    shovels_of,
+)
 from brokers.operations.move_way import under_way
 from brokers.operations.parameters import KEYS, takes
 from brokers.operations.placement import example, some
+from brokers.operations.risks import ACCEPT_RISKS, Risk, risk_refusal
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_lazy
+from brokers.shared.translatable import gettext_lazy, gettext_noop
 from brokers.templatetags.mq import duration
 
 PACE: Final = 4000
@@ -53,8 +76,19 @@ LOOK: Final = 0.1
 """Seconds between two looks at who is still connected."""
 LISTED: Final = 6.0
 """Seconds after which RabbitMQ lists a connection: it makes its lists every five."""
-LONGEST: Final = 240.0
-"""Seconds for which clients are kept out at most."""
+DISCONNECT_TIMEOUT_S: Final = 15.0
+"""Time for each step before the conversion: listing clients, closing them, and waiting for idle queues."""
+IDLE_INTERVAL_S: Final = 0.5
+"""Time for which a queue must not grow before it counts as idle."""
+STALL_TIMEOUT_S: Final = 10.0
+"""Time without progress after which a shovel is stopped."""
+MAX_PASSES: Final = 5
+"""Attempts to empty a queue. More than one is needed only if dead letters arrive meanwhile."""
+MIN_LOCK_TIMEOUT_S: Final = 45.0
+MAX_LOCK_TIMEOUT_S: Final = 240.0
+LOCK_TIMEOUT_FACTOR: Final = 10
+"""Clients are locked out for at most this multiple of the estimate, in addition to ``MIN_LOCK_TIMEOUT_S``."""
+FINDINGS_MAX_AGE: Final = timedelta(hours=1)
 LIMIT: Final = "max-connections"
 UNLIMITED: Final = 10**9
 """Messages."""
@@ -63,15 +97,20 @@ HIGHEST: Final = 10**9
 REJECTING: Final = "reject-publish-dlx"
 OURS: Final = "mqconsole"
 """What the console's own connections name as their product. What they publish that leads nowhere comes back."""
+AMQP091_NOTE: Final = gettext_noop(
+    "The messages are transferred over AMQP 0-9-1, because this cluster has no local shovels (RabbitMQ 4.2 with "
+    "the shovel plugins). Messages that were published with AMQP 1.0 or MQTT 5 lose the properties that AMQP "
+    "0-9-1 lacks, and not all such messages can be recognized."
+)
 
 
-class ToQuorum(LongKind):
+class ToQuorum(MessageTransfer):
     """Parameters: queues, of one virtual host. A plan leaves out those that can't become quorum queues."""
 
     name: ClassVar[str] = "to-quorum"
     title = gettext_lazy("Change the type to quorum")
     access = WRITES_CLUSTER
-    parameters = takes(queues=KEYS)
+    parameters = takes(queues=KEYS, accept_risks=ACCEPT_RISKS)
     unit = ""
     goes_on = True  # whom it keeps out is kept out until somebody lets them in
 
@@ -87,14 +126,24 @@ class ToQuorum(LongKind):
         if missing := [key for key in keys if key not in known and (vhost, between(key[1])) not in known]:
             raise NotFound(_("There is no queue %s (any more).") % example([Queue(*key) for key in missing]))
         policies = cluster.topology().policies(vhost)
-        staying = {key: why for key in keys if (why := _refusal(row, key, known, policies))}
+        shovels = _local_endpoints(cluster, vhost)
+        staying = {
+            key: why
+            for key in keys
+            if (
+                why := _refusal(row, key, known, policies)
+                or _shovel_refusal(cluster, known.get(key), shovels)
+            )
+        }
         fixed = {"queues": [list(key) for key in keys if key not in staying]}
         if not fixed["queues"]:
             raise Impossible(next(iter(staying.values())))
         if len(fixed["queues"]) > bulk.MOST:
             raise Impossible(_("At most %(most)s queues at once.") % {"most": bulk.MOST})
         refuse(_at_work(row, vhost))
-        moving = [known[key] for key in keys if key in known and key not in staying]
+        temporary = sum((vhost, between(name)) not in known for _vhost, name in fixed["queues"])
+        refuse(queue_limit_refusal(cluster, vhost, temporary))
+        moving = count_exactly(cluster, [known[key] for key in keys if key in known and key not in staying])
         messages = sum(queue.messages or 0 for queue in moving)
         if messages > MOST:
             why = _(
@@ -108,15 +157,20 @@ class ToQuorum(LongKind):
                 "%(count)s clients are connected to the virtual host; %(most)s can be kept out at a time."
             )
             raise Impossible(why % {"count": f"{clients:,}", "most": f"{MOST_CLIENTS:,}"})
+        contents = inspect_queues(cluster, moving)
         words = {
             "vhost": vhost,
             "clients": f"{clients:,}",
             "messages": counted.messages(messages),
-            "time": duration(2 + len(fixed["queues"]) / 2 + 2 * messages / PACE),
+            "time": duration(LISTED + _estimate_s(len(fixed["queues"]), messages)),
+            "timeout": duration(_lock_timeout_s(len(fixed["queues"]), messages)),
         }
         lines = [
             _("RabbitMQ can't change the type of a queue: it is made anew, with the same name and bindings."),
-            _("Nothing is confirmed meanwhile that could get lost. %(messages)s stay there, in their order.")
+            _("%(messages)s will be transferred to the new queue. No client can publish meanwhile.") % words,
+            *describe_inspection(cluster, contents),
+            *(() if _has_local_shovels(cluster) else (_(AMQP091_NOTE),)),
+            _("If the conversion takes longer than %(timeout)s, it stops and clients can connect again.")
             % words,
             *(_("Now it is %s.") % one for one in Users.of(moving, cluster).words()),
         ]
@@ -130,7 +184,21 @@ class ToQuorum(LongKind):
             for key, why in staying.items()
         ]
         warnings += _differences(cluster, moving, known.values(), policies)
-        return Plan(tuple(lines), tuple(warnings), fixed, fixed)
+        if names := uninspected(contents):
+            text = _(
+                "Not all messages of %s could be inspected safely. They are inspected after the clients have been "
+                "disconnected, and nothing is converted if they could be reordered or altered."
+            )
+            warnings.append(text % some(names))
+            contents |= _earlier_findings(row, vhost, names)
+        planned = {**fixed, "accept_risks": params.get("accept_risks") or [], "contents": as_json(contents)}
+        risks = tuple(_alteration_risks(cluster, moving, contents))
+        return Plan(tuple(lines), tuple(warnings), fixed, planned, risks=risks)
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
+        keys = set(keys_of(params))
+        queues = count_exactly(cluster, [queue for queue in cluster.snapshot().queues if queue.key in keys])
+        return _transfers(cluster, queues, {queue.name: Contents.of(params, queue.name) for queue in queues})
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         keys, done = keys_of(job.params), int(job.cursor.get("done", 0))
@@ -138,40 +206,44 @@ class ToQuorum(LongKind):
         row = models.Cluster.objects.get(operations=job.pk)
         if why := _at_work(row, vhost, before=job.pk):  # both were confirmed at the same moment
             raise NotNow(why)
-        places, policies = _places(cluster, job.params), cluster.topology().policies(vhost)
-        for place in places[done:]:
+        places, policies = _places(cluster, job.params)[done:], cluster.topology().policies(vhost)
+        queues = count_exactly(cluster, [queue for place in places if (queue := place.find(place.name))])
+        shovels = _local_endpoints(cluster, vhost)
+        for queue in queues:
+            refuse(_shovel_refusal(cluster, queue, shovels))
+        for place in places:
             place.prepare(policies)  # what RabbitMQ refuses is refused here, before anybody notices
-        cursor: dict[str, Any] = {
-            "queues": job.params["queues"],
-            "done": done,
-            "limit": _limit(cluster, vhost),
-        }
+        cursor = {"counts": {}, **job.cursor, "queues": job.params["queues"], "done": done}
+        cursor["limit"] = _limit(cluster, vhost)
+        timeout = _lock_timeout_s(len(places), sum(queue.messages or 0 for queue in queues))
         with closing(cluster.connector(vhost=vhost)()) as client:  # the last one that is let in
             client.confirm()
-            note = _("keeping clients out")
-            yield Step(cursor, done, len(keys), note=note, held=True)
+            yield Step(dict(cursor), done, len(keys), note=_("keeping clients out"), held=True)
             cluster.administration().set_limits(vhost, {LIMIT: 0})
-            for _look in _while_held(client, _all_listed(cluster, vhost)):
-                yield Step(cursor, done, len(keys), note=note, held=True)
             began = time.monotonic()
-            for _look in _while_held(client, _send_away(cluster, vhost)):
-                yield Step(cursor, done, len(keys), note=note, held=True)
-            for place in places[done:]:
-                carried = 0
-                for count in place.change(client, policies):
-                    carried += count
-                    if time.monotonic() - began > LONGEST:
-                        raise Refused(_("it takes too long: does somebody still publish to %s?") % place.name)
-                    note = _("%(name)s: %(messages)s carried") % {
-                        "name": place.name,
-                        "messages": counted.messages(carried),
-                    }
-                    yield Step(cursor, done, len(keys), note=note, held=True)
-                done += 1
-                cursor = {**cursor, "done": done}
-                yield Step(cursor, done, len(keys), note=place.name, held=True)
+            for note in _convert(cluster, client, job.params, places, cursor):
+                if time.monotonic() - began > timeout and cursor["done"] < len(keys):
+                    text = _("The conversion was stopped, because clients had been locked out for %s")
+                    raise Refused(text % duration(timeout))
+                yield Step(dict(cursor), cursor["done"], len(keys), note=note, held=True)
         _let_in(cluster, cursor)
-        return {"queues": len(keys), "seconds": round(time.monotonic() - began, 1)}
+        seconds = round(time.monotonic() - began, 1)
+        return {"queues": len(keys), "seconds": seconds, "counts": cursor["counts"], "limit": cursor["limit"]}
+
+    def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
+        # These counts were read from the queues while clients were locked out. Later ones would include traffic.
+        vhost = keys_of(params)[0][0]
+        return [Tally(queue_name(vhost, name), *counts) for name, counts in result["counts"].items()]
+
+    def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        for place in _places(cluster, params):
+            if (queue := place.find(place.name)) is None or queue.type != "quorum":
+                yield _("%s is not a quorum queue.") % place.name
+            if place.find(place.between) is not None:
+                yield _("The temporary queue %s still exists.") % place.between
+        vhost = keys_of(params)[0][0]
+        if cluster.administration().stored_limits(vhost).get(LIMIT) == 0:
+            yield _("Clients cannot connect to the virtual host %s, because max-connections is 0.") % vhost
 
     def put_right(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
         if "limit" in cursor:
@@ -209,6 +281,10 @@ class QueueConversion:
         self._cluster, self._topology = cluster, cluster.topology()
         self._vhost, self.name, self.between = vhost, name, between(name)
 
+    def count(self, client: AmqpClient) -> int:
+        """Return the ready messages of the queue and of the temporary queue together."""
+        return sum(client.count(name)[0] for name in (self.name, self.between) if self.find(name))
+
     def find(self, name: str) -> Queue | None:
         """A queue, if it is there."""
         try:
@@ -234,48 +310,83 @@ class QueueConversion:
             self._topology.declare_queue(self._vhost, self.between, arguments=arguments)
         self._topology.declare_exchange(Exchange(self._vhost, self.between, "fanout"))
 
-    def change(self, client: AmqpClient, policies: Iterable[Policy]) -> Iterator[int]:
-        """Have the queue be a quorum queue with the same messages; how many have been carried, some at a time."""
+    def change(self, client: AmqpClient, *, is_local: bool) -> Iterator[int]:
+        """Replace the queue with a quorum queue, yielding the size of each batch that was transferred."""
         old = self.find(self.name)
         size = max(
             (one.bytes or 0) // max(1, one.messages or 0) for one in (old, self.find(self.between)) if one
         )
+
+        def transfer(source: str) -> Iterator[int]:
+            return self._shovel(client, source) if is_local else client.carry(source, self.between, size)
+
         if old is not None and old.type == "classic":
-            self._check_room(old, client.count(self.name)[0], policies)
             self._topology.bind(self._way(self.between))
-            while True:
-                yield from client.carry(self.name, self.between, size)
-                for binding in self._bindings(self.name):
-                    self._topology.bind(replace(binding, destination=self.between))
-                try:
-                    self._topology.delete_queue(old.key, if_empty=True, if_unused=True)
+            for _pass in range(MAX_PASSES):
+                yield from transfer(self.name)
+                if self._delete_classic_queue(client):
                     break
-                except Refused:
-                    if not client.count(self.name)[0]:
-                        raise
-                    # A dead letter came from another queue: no client is there to publish.
+            else:
+                raise Refused(_("%s still receives messages although clients are locked out") % self.name)
         self.make_whole()
         self._topology.bind(self._way(self.name))
         with suppress(NotFound):
             self._topology.unbind(self._way(self.between))
-        yield from client.carry(self.between, self.between, size)
-        if not self.tidy(client):
-            raise Refused(_("somebody else uses the queue %s") % self.between)
+        for _pass in range(MAX_PASSES):
+            yield from transfer(self.between)
+            if self.tidy(client):
+                return
+        raise Refused(_("somebody else uses the queue %s") % self.between)
 
-    def _check_room(self, old: Queue, messages: int, policies: Iterable[Policy]) -> None:
-        """Raise ``Refused`` for more than the new queue takes: it may go by other policies, and what consumers held
-        has come back."""
-        coming = set_by(policies, self.name, "quorum")
-        held = {"max-length": messages, "max-length-bytes": old.bytes or 0}
-        if any(
-            isinstance(most, int) and size > most
-            for name, size in held.items()
-            for most in (coming.get(name), old.arguments.get(f"x-{name}"))
-        ):
+    def _delete_classic_queue(self, client: AmqpClient) -> bool:
+        """Move the bindings to the temporary queue and delete the queue. Return False if it is not empty."""
+        for binding in self._bindings(self.name):
+            self._topology.bind(replace(binding, destination=self.between))
+        try:
+            self._topology.delete_queue((self._vhost, self.name), if_empty=True, if_unused=True)
+        except Refused:
+            if not client.count(self.name)[0]:
+                raise
+            return False  # A dead letter has arrived from another queue.
+        return True
+
+    def _shovel(self, client: AmqpClient, source: str) -> Iterator[int]:
+        """Transfer the ready messages of ``source`` with a local shovel that deletes itself after the last one."""
+        yield 0
+        shovels, ready = self._cluster.shovels(), client.count(source)[0]
+        if not ready:
+            return
+        shovels.start(
+            self._vhost, self.between, ShovelRoute(source, self.between, max_messages=ready, is_local=True)
+        )
+        progressed = time.monotonic()
+        while True:
+            is_running = self.between in shovels.started(self._vhost)
+            left, consumers = client.count(source)
+            if left < ready:
+                progressed = time.monotonic()
+            yield max(0, ready - left)
+            ready = left
+            if not is_running and not consumers:
+                return
+            if time.monotonic() - progressed > STALL_TIMEOUT_S:
+                break
+            time.sleep(LOOK)
+        # The shovel never reaches its count if messages expire, or if it restarts.
+        self.stop_shovel()
+        time.sleep(IDLE_INTERVAL_S)  # RabbitMQ requeues the shovel's unacknowledged messages asynchronously.
+        if ready:
             raise Refused(
-                _("%s holds more than its limit as a quorum queue allows. Have consumers take some first")
-                % self.name
+                _("The shovel for %s made no progress. Check RabbitMQ's log and alarms") % self.name
             )
+
+    def stop_shovel(self, grace_s: float = 0.0) -> None:
+        """Delete the shovel unless it finishes within ``grace_s``. Interrupting it can duplicate messages."""
+        shovels, deadline = self._cluster.shovels(), time.monotonic() + grace_s
+        while self.between in shovels.started(self._vhost) and time.monotonic() < deadline:
+            time.sleep(LOOK)
+        with suppress(NotFound):
+            shovels.stop(self._vhost, self.between)
 
     def tidy(self, client: AmqpClient) -> bool:
         """Take away what is beside the queue, if it is empty; whether it was."""
@@ -324,13 +435,168 @@ def _places(cluster: Cluster, params: Params) -> list[QueueConversion]:
     return [QueueConversion(cluster, *key) for key in keys_of(params)]
 
 
+def _estimate_s(queues: int, messages: int) -> float:
+    return 2 + queues / 2 + 2 * messages / PACE
+
+
+def _lock_timeout_s(queues: int, messages: int) -> float:
+    return min(MAX_LOCK_TIMEOUT_S, MIN_LOCK_TIMEOUT_S + LOCK_TIMEOUT_FACTOR * _estimate_s(queues, messages))
+
+
+def _has_local_shovels(cluster: Cluster) -> bool:
+    shovels = shovels_of(cluster)
+    return shovels is not None and shovels.supports_local()
+
+
+def _local_endpoints(cluster: Cluster, vhost: str) -> Sequence[Endpoint]:
+    return shovels.local_endpoints(vhost) if (shovels := shovels_of(cluster)) else ()
+
+
+def _shovel_refusal(cluster: Cluster, queue: Queue | None, endpoints: Sequence[Endpoint]) -> str:
+    """Return the reason to refuse a queue that local shovels use, or ``""``."""
+    if queue is None or not (names := clients_reaching(queue, endpoints, cluster.topology())):
+        return ""
+    return _(
+        "%(queue)s is used by local shovels, which cannot be locked out: %(shovels)s. Delete them, convert the "
+        "queue, and create them again."
+    ) % {"queue": queue.name, "shovels": some(names)}
+
+
+def _earlier_findings(row: models.Cluster, vhost: str, names: Sequence[str]) -> dict[str, Contents]:
+    """Return the contents that a failed run recently inspected, so that the plan can show their risks."""
+    recent = row.operations.filter(
+        kind=ToQuorum.name,
+        state=models.Operation.State.FAILED,
+        finished__gt=timezone.now() - FINDINGS_MAX_AGE,
+    )
+    return {
+        name: replace(Contents.of(operation.cursor, name), is_complete=False)
+        for operation in recent.order_by("pk")
+        for name in names
+        if keys_of(operation.params)[0][0] == vhost and name in operation.cursor.get("contents", {})
+    }
+
+
+def _transfers(cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, Contents]) -> list[Transfer]:
+    """Describe the conversion of the classic ones among ``queues``. Raises ``Impossible`` if one cannot finish."""
+    topology, queues = cluster.topology(), [queue for queue in queues if queue.type == "classic"]
+    planned = [planned_queue(*queue.key, topology.fitting("quorum", queue.arguments)) for queue in queues]
+    before, after = topology.behaviors(queues), topology.behaviors(planned)
+    transfers = []
+    for queue, destination in zip(queues, planned, strict=True):
+        entry, source = contents[queue.name], before[queue.key]
+        # Sizes and priorities that are not known yet are checked after the clients have been disconnected.
+        size = entry.bytes if entry.is_complete else queue.bytes or 0
+        messages = max(queue.messages or 0, entry.inspected if entry.is_complete else 0)
+        transfer = Transfer(
+            destination, after[queue.key], messages, size, source, frozenset(entry.priorities)
+        )
+        if transfer.behavior.settings.rejects_publishes and (limit := exceeded_limit(transfer)):
+            text = _(
+                "%(queue)s holds more than its limit as a quorum queue (%(limit)s). Consume some messages first."
+            )
+            raise Impossible(text % {"queue": queue.name, "limit": limit})
+        transfers.append(transfer)
+    return transfers
+
+
+def _alteration_risks(
+    cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, Contents]
+) -> Iterator[Risk]:
+    shovels = shovels_of(cluster)
+    if not queues or shovels is None or shovels.supports_local():
+        return
+    yield from alteration_risks(cluster, queues, contents, shovels.lossy_publishers(queues[0].vhost))
+    for queue in queues:
+        if contents[queue.name].has_user_id:
+            text = _(
+                "%s: a transfer over AMQP 0-9-1 removes the user_id property. Let consumers empty the queue first."
+            )
+            yield Risk("alteration", text % queue_name(*queue.key))
+
+
+def _convert(
+    cluster: Cluster,
+    client: AmqpClient,
+    params: Params,
+    places: Sequence[QueueConversion],
+    cursor: dict[str, Any],
+) -> Iterator[str]:
+    """Do everything that needs the lock, yielding progress notes. The progress is recorded in ``cursor``."""
+    vhost, is_local = keys_of(params)[0][0], _has_local_shovels(cluster)
+    for phase in (_all_listed(cluster, vhost), _send_away(cluster, vhost)):
+        for _poll in _while_held(client, phase):
+            yield _("keeping clients out")
+    queues = [queue for place in places if (queue := place.find(place.name))]
+    for _poll in _until_idle(client, queues):
+        yield _("keeping clients out")
+    # Consumers have returned their messages and publishers have stopped, so this preflight is exact.
+    queues = [with_counts(replace(queue, unacked=0), *client.count(queue.name)) for queue in queues]
+    contents = {queue.name: Contents() for queue in queues}
+    for queue in queues:
+        if queue.type == "classic":
+            for _batch in consume_and_requeue(client, queue, contents[queue.name]):
+                yield _("inspecting %s") % queue.name
+    cursor["contents"] = as_json(contents)
+    yield _("checking the new queues")
+    transfers = _transfers(cluster, queues, contents)
+    risks = [risk for transfer in transfers for risk in preflight(transfer)]
+    refuse(risk_refusal([*risks, *_alteration_risks(cluster, queues, contents)], params))
+    expiring = {name for name, entry in contents.items() if entry.has_expiration} | {
+        name
+        for (_vhost, name), behavior in cluster.topology().behaviors(queues).items()
+        if behavior.ttl is not None
+    }
+    for place in places:
+        expected, transferred = place.count(client), 0
+        for count in place.change(client, is_local=is_local):
+            transferred += count
+            yield _("%(name)s: %(messages)s carried") % {
+                "name": place.name,
+                "messages": counted.messages(transferred),
+            }
+        # Messages that would have expired in the classic queue as well are not missing.
+        if place.name not in expiring:
+            cursor["counts"] = {**cursor["counts"], place.name: [expected, client.count(place.name)[0]]}
+        cursor["done"] += 1
+        yield place.name
+
+
+def _until_idle(client: AmqpClient, queues: Sequence[Queue]) -> Iterator[None]:
+    """Wait until ``queues`` have no consumers and have stopped growing, whichever protocol or feature uses them."""
+    deadline = time.monotonic() + DISCONNECT_TIMEOUT_S
+    counts = {queue.name: client.count(queue.name) for queue in queues}
+    while True:
+        yield
+        time.sleep(IDLE_INTERVAL_S)
+        previous, counts = counts, {name: client.count(name) for name in counts}
+        busy = [
+            name
+            for name, (ready, consumers) in counts.items()
+            if consumers or previous[name][1] or ready > previous[name][0]
+        ]
+        if not busy:
+            return
+        if time.monotonic() > deadline:
+            text = _(
+                "Nothing was converted, because these queues are still in use although clients are locked out: %s. "
+                "Check for dead-lettering, delayed messages and other operations"
+            )
+            raise Refused(text % some(busy))
+
+
 def _let_in(cluster: Cluster, cursor: Mapping[str, Any]) -> None:
     """Have programs use the virtual host again. Raises ``ClusterError`` that says so where they can't."""
     vhost = cursor["queues"][0][0]
     try:
-        for place in _places(cluster, cursor):
+        is_local = _has_local_shovels(cluster)
+        for place in _places(cluster, cursor)[cursor["done"] :]:
+            if is_local:
+                place.stop_shovel(STALL_TIMEOUT_S)
             place.make_whole()
-        cluster.administration().set_limits(vhost, {LIMIT: cursor["limit"]})
+        # Any other value was set by a user in the meantime, or has been restored already.
+        if cluster.administration().stored_limits(vhost).get(LIMIT) == 0:
+            cluster.administration().set_limits(vhost, {LIMIT: cursor["limit"]})
     except ClusterError as error:
         text = _(
             "%(why)s. Nobody can connect to the virtual host %(vhost)s until its limit %(limit)s is lifted"
@@ -350,8 +616,7 @@ def _at_work(row: models.Cluster, vhost: str, before: int | None = None) -> str:
 
 def _limit(cluster: Cluster, vhost: str) -> int | None:
     """How many connections a virtual host may have."""
-    [found] = [one for one in cluster.administration().vhosts() if one.name == vhost]
-    if (limit := found.limits.get(LIMIT)) == 0:
+    if (limit := cluster.administration().stored_limits(vhost).get(LIMIT)) == 0:
         raise NotNow(
             _("nobody may connect to the virtual host %s now: its limit of connections is 0") % vhost
         )
@@ -363,8 +628,10 @@ def _while_held(client: AmqpClient, looks: Iterable[None]) -> Iterator[None]:
     began = time.monotonic()
     for _look in looks:
         client.confirm()  # it answers, or is lost with its node
-        if time.monotonic() - began > LONGEST:
-            raise Refused(_("RabbitMQ did not close all connections within %s") % duration(LONGEST))
+        if time.monotonic() - began > DISCONNECT_TIMEOUT_S:
+            raise Refused(
+                _("RabbitMQ did not close all connections within %s") % duration(DISCONNECT_TIMEOUT_S)
+            )
         yield
 
 

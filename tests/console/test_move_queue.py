@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -19,14 +20,13 @@ from brokers.adapters.rabbitmq.refusals import SHOVEL
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.shovels import ShovelRoute, Shovels
-from brokers.adapters.topology import Binding, Exchange, InForce, Policy, Setting
+from brokers.adapters.topology import Binding, Exchange, Policy
 from brokers.engine.control.definition_rows import SECTIONS
 from brokers.models import Cluster, RoleLimit
-from brokers.operations import move
+from brokers.operations import move_way
 from brokers.operations.base import Job, Plan, Step, refuse
 from brokers.operations.move import MoveQueue, MoveVHost, definitions_of
 from brokers.operations.move_plan import newly_limited
-from brokers.operations.move_way import Passage, Way
 from brokers.shared.authorization import OPERATE, AccessDenied
 from brokers.shared.safe_http import Response
 from mqconsole.people.models import User
@@ -52,13 +52,13 @@ class FakeShovels(Shovels):
         self.routes[name] = route
 
     def started(self, vhost: str) -> frozenset[str]:
-        return frozenset()
+        return frozenset(self.routes)
 
     def connected(self, vhost: str) -> frozenset[str]:
         return frozenset()
 
     def stop(self, vhost: str, name: str) -> None:
-        """There is none."""
+        self.routes.pop(name, None)
 
 
 class FakeRabbit(FakeCluster):
@@ -94,9 +94,8 @@ def test_the_plan_says_what_is_made_there_who_uses_it_and_what_stays_behind(
         "messages": 10_000,
         "consumers": 1,
         "policy": "short",
-        "dead_letter_exchange": "dead",
     }
-    fake.put(queue("orders", arguments={"x-max-length": 5}, **told))
+    fake.put(queue("orders", arguments={"x-max-length": 50_000}, **told))
     topology = fake.topology()
     topology.all_exchanges["/", "shop"] = Exchange("/", "shop", "topic")
     topology.all_exchanges["/", "world"] = Exchange("/", "world", "fanout")
@@ -112,7 +111,7 @@ def test_the_plan_says_what_is_made_there_who_uses_it_and_what_stays_behind(
     assert not made.refusal
     for words in (
         "made in Shop",
-        "x-max-length=5",
+        "x-max-length=50000",
         "2 bindings",
         "shop, world",
         "10,000",
@@ -121,7 +120,6 @@ def test_the_plan_says_what_is_made_there_who_uses_it_and_what_stays_behind(
     ):
         assert words in lines, words
     assert "short" in warnings
-    assert "exchange dead" in warnings
     shop.topology().all_policies.append(Policy("/", "short", ".*"))
     shop.put(queue("orders", messages=7))
     made = plan(row)
@@ -233,23 +231,47 @@ def test_the_password_of_a_shovel_is_in_no_error() -> None:
 
 
 def goes_by(cluster: FakeCluster, settings: dict[str, object]) -> None:
-    found = tuple(Setting(name, value, "policy") for name, value in settings.items())
-    cluster.topology().policies_in_force["/", "orders"] = InForce(None, None, (), (), found)
     cluster.topology().all_policies[:] = [Policy("/", "orders", "^orders$", definition=settings)]
 
 
 def test_no_shovel_uses_up_a_delivery_limit_at_a_full_queue(
     row: Cluster, fake: FakeCluster, shop: FakeRabbit
 ) -> None:
-    shop.put(queue("orders", max_length=5))
+    fake.put(queue("orders", messages=9))
     goes_by(shop, {"max-length": 5, "overflow": "reject-publish"})
     goes_by(fake, {"delivery-limit": -1})
-    way = Way(Passage.of(fake, plan(row).params), "orders")
+    assert [risk.type for risk in plan(row).risks] == ["reordering"]
     goes_by(fake, {"delivery-limit": 20})
-    assert "after 20 tries" in plan(row).refusal
-    with pytest.raises(Refused, match="after 20 tries"):
-        way.open()
-    goes_by(shop, {"max-length": 5, "overflow": "drop-head"})
+    assert "after 20 failed deliveries" in plan(row, accept_risks=["reordering"]).refusal
+
+
+@pytest.mark.parametrize(
+    ("definition", "cause"),
+    [
+        ({"max-length": 11}, "max-length: 11"),
+        ({"max-length-bytes": 119}, "max-length-bytes: 119"),
+        ({"message-ttl": 500}, "expire after 500 ms"),
+        ({"expires": 500}, "deleted after 500 ms"),
+    ],
+)
+def test_a_move_is_refused_if_the_destination_could_drop_messages(
+    row: Cluster, fake: FakeCluster, shop: FakeRabbit, definition: dict[str, object], cause: str
+) -> None:
+    fake.put(queue("orders", messages=9, bytes=90))
+    shop.put(queue("orders", messages=3, bytes=30))
+    assert not plan(row).risks
+    goes_by(shop, definition)
+    assert cause in plan(row).refusal
+    assert not plan(row, accept_risks=["loss"]).refusal
+
+
+def test_a_move_is_refused_if_the_dead_letter_exchange_stays_behind(
+    row: Cluster, fake: FakeCluster, shop: FakeRabbit
+) -> None:
+    fake.put(queue("orders", arguments={"x-dead-letter-exchange": "dead"}))
+    fake.topology().all_exchanges["/", "dead"] = Exchange("/", "dead")
+    assert "dead-letter exchange dead does not exist" in plan(row).refusal
+    shop.topology().all_exchanges["/", "dead"] = Exchange("/", "dead")
     assert not plan(row).refusal
 
 
@@ -327,10 +349,10 @@ def looks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Step]:
     """Of a move of the queue orders that has looked once. They end with ``Refused`` when it is given up."""
-    monkeypatch.setattr(move, "rest", lambda began: None)
+    monkeypatch.setattr(move_way, "rest", lambda began: None)
     del fake.queues["/", "hello"]
     for cluster in (fake, shop):
-        cluster.put(queue("orders", messages=3))
+        cluster.put(queue("orders", messages=3, ready=3))
     made = request.param.plan(row, fake, {"vhost": "/", "name": "orders", "to_cluster": "shop"})
 
     def looked(step: Step) -> bool:
@@ -342,22 +364,73 @@ def looks(
     return found
 
 
-def test_a_delivery_limit_that_is_set_meanwhile_stops_it(
+def test_a_move_stops_when_publishers_would_overfill_the_destination(
     fake: FakeCluster, shop: FakeRabbit, looks: Iterator[Step]
 ) -> None:
-    goes_by(shop, {"max-length": 5, "overflow": "reject-publish"})
+    goes_by(shop, {"max-length": 6, "overflow": "reject-publish"})
     next(looks)
-    goes_by(fake, {"delivery-limit": 20})
-    with pytest.raises(Refused, match="after 20 tries"):
-        next(looks)
+    fake.put(queue("orders", messages=4, ready=4))
+    with pytest.raises(Refused, match="after 20 failed deliveries"):
+        list(islice(looks, 2))
+    assert not shop.carriers.routes
+
+
+def test_a_shovel_is_restarted_with_the_free_capacity_when_a_limit_appears(
+    shop: FakeRabbit, looks: Iterator[Step]
+) -> None:
+    assert [route.max_messages for route in shop.carriers.routes.values()] == [None]
+    goes_by(shop, {"max-length": 10})
+    list(islice(looks, 2))
+    assert [route.max_messages for route in shop.carriers.routes.values()] == [7]
+
+
+def test_a_move_ends_only_after_the_source_stayed_empty_without_a_shovel(
+    fake: FakeCluster, shop: FakeRabbit, looks: Iterator[Step], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began = time.time()
+    monkeypatch.setattr(shop.carriers, "connected", shop.carriers.started)
+
+    def poll(second: int, **statistics: Any) -> tuple[bool, bool]:
+        fake.put(queue("orders", **statistics))
+        monkeypatch.setattr(time, "time", lambda: began + second)
+        return next(looks).cursor["over"], bool(shop.carriers.routes)
+
+    assert [poll(1), poll(20)] == [(False, True), (False, False)]
+    assert poll(30, messages=1, ready=1) == (False, True)
+    assert [poll(31), poll(99), poll(100)] == [(False, True), (False, False), (False, False)]
+    assert [poll(110, consumers=1), poll(120), poll(151)] == [(False, False), (False, False), (True, False)]
+
+
+def test_a_virtual_host_is_refused_if_its_policies_would_drop_messages_at_the_destination(
+    row: Cluster, fake: FakeCluster, shop: FakeRabbit, defined: dict[str, Any]
+) -> None:
+    defined["policies"].append(canned.policy("short", "^invoices$", max_length=5))
+    shop.put(queue("invoices", messages=6))
+    assert "invoices: " in MoveVHost().plan(row, fake, {"vhost": "/", "to_cluster": "shop"}).refusal
+
+
+def test_all_missing_definitions_of_a_virtual_host_are_reported(
+    row: Cluster,
+    fake: FakeCluster,
+    shop: FakeRabbit,
+    defined: dict[str, Any],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    params = MoveVHost().plan(row, fake, {"vhost": "/", "to_cluster": "shop"}).params
+    destination = FakeContent()
+    destination.there = {section: list(rows) for section, rows in defined.items()}
+    monkeypatch.setattr(shop, "content", lambda: destination)
+    defined["policies"] += [canned.policy(name, "^$", max_length=5) for name in ("first", "second")]
+    assert list(MoveVHost().verify_result(fake, params, {"baselines": {}, "failed": {}})) == [
+        "Missing at the destination: first (policies).",
+        "Missing at the destination: second (policies).",
+    ]
 
 
 def test_a_shovel_that_breaks_at_each_try_is_given_up_before_a_delivery_limit_is_used_up(
-    row: Cluster, fake: FakeCluster, shop: FakeRabbit, looks: Iterator[Step], monkeypatch: pytest.MonkeyPatch
+    shop: FakeRabbit, looks: Iterator[Step], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    goes_by(fake, {"delivery-limit": 20})
-    Way(Passage.of(fake, plan(row).params), "orders").open()
-    *_, route = shop.carriers.routes.values()
+    [route] = shop.carriers.routes.values()
     began, tries = time.time(), 0
 
     def look(second: int) -> None:
@@ -365,7 +438,9 @@ def test_a_shovel_that_breaks_at_each_try_is_given_up_before_a_delivery_limit_is
         tried = second % route.pause == 0
         tries += 2 * tried
         monkeypatch.setattr(time, "time", lambda: began + second)
-        monkeypatch.setattr(shop.carriers, "connected", lambda vhost: shop.carriers.routes if tried else ())
+        monkeypatch.setattr(
+            shop.carriers, "connected", lambda vhost: frozenset(shop.carriers.routes if tried else ())
+        )
         next(looks)
 
     with pytest.raises(Refused, match="or stay connected"):

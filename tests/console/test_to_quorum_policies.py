@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
-
 import pytest
 
-from brokers.adapters.base import Refused
+from brokers.adapters.rabbitmq.management import Management
+from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.topology import Policy
 from brokers.models import Cluster
-from brokers.operations.to_quorum import QueueConversion, ToQuorum
+from brokers.operations.to_quorum import ToQuorum
 from tests.console.fake import FakeCluster, queue
 
 POLICIES = [
-    Policy("/", "mirrors", ".*", "queues", 9, {"ha-mode": "all", "dead-letter-exchange": "dead"}),
+    Policy("/", "mirrors", ".*", "classic_queues", 9, {"ha-mode": "all", "dead-letter-exchange": "dead"}),
     Policy("/", "short", ".*", "quorum_queues", 1, {"max-length": 2}),
 ]
 
 
 @pytest.fixture
-def fake(fake: FakeCluster) -> FakeCluster:
+def fake(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    monkeypatch.setattr(fake.topology(), "fitting", RabbitMQTopology(Management((), "", "")).fitting)
     fake.put(queue("orders", type="classic", messages=3))
     fake.topology().all_policies += POLICIES
     return fake
@@ -32,7 +32,13 @@ def test_the_plan_names_what_they_set_no_more_and_what_is_new(row: Cluster, fake
     assert "a policy sets max-length=2 for these: orders." in warnings
 
 
-def test_no_message_is_carried_where_the_new_queue_would_drop_some(fake: FakeCluster) -> None:
-    client = Mock(**{"count.return_value": (3, 0)})
-    with pytest.raises(Refused, match="more than its limit"):
-        next(QueueConversion(fake, "/", "orders").change(client, POLICIES))
+def test_the_plan_is_refused_if_the_new_queue_would_drop_messages(row: Cluster, fake: FakeCluster) -> None:
+    assert "max-length: 2" in ToQuorum().plan(row, fake, {"queues": [["/", "orders"]]}).refusal
+
+
+def test_accepting_a_loss_does_not_start_a_conversion_that_cannot_finish(
+    row: Cluster, fake: FakeCluster
+) -> None:
+    fake.put(queue("orders", type="classic", messages=3, arguments={"x-overflow": "reject-publish"}))
+    plan = ToQuorum().plan(row, fake, {"queues": [["/", "orders"]], "accept_risks": ["loss"]})
+    assert "holds more than its limit" in plan.refusal

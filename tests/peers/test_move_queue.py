@@ -184,16 +184,18 @@ def test_a_virtual_host_moves_with_all_that_is_in_it_and_comes_back(ends: tuple[
     while "left" not in operation.cursor:
         worker.work(operation.pk, 0)
         operation.refresh_from_db()
+    # A pause duplicates the messages that are in flight.
+    until(lambda: embedded.row.adapter().queue("moved", "two").messages == 0, "the messages have moved")
     worker.pause(operation)
     worker.work(operation.pk)
     assert [embedded.left_behind(), rabbit.left_behind()] == [[], []]
     worker.resume(operation)
-    worker.work(operation.pk, 0)  # until the shovels are there again
+    worker.work(operation.pk, 0)
     rabbit.row.adapter().topology().delete_queue(("moved", "one"))
     with as_ann(embedded) as channel:
         for _ in range(50):
             channel.basic_publish("news", "one.x", b"x", mandatory=True)
-    assert end_of(operation).state == "failed"
+    assert end_of(operation).state == "partial"
     assert list(operation.result["failed"]) == ["one"]
     for source, target in ((embedded, rabbit), (rabbit, embedded)):
         operation = end_of(move(source, target))

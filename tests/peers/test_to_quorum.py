@@ -14,7 +14,7 @@ import pytest
 from django.utils import timezone
 
 from brokers.adapters.administration import Permission
-from brokers.adapters.base import NotNow
+from brokers.adapters.base import NotNow, Refused
 from brokers.adapters.topology import Policy
 from brokers.models import Cluster, Operation
 from brokers.operations import runner, worker
@@ -193,7 +193,7 @@ def test_a_queue_that_holds_more_than_its_limit_stays_as_it_is(shop: Cluster, ra
         channel.confirm_delivery()
         channel.basic_get("orders")  # and it comes back
         until(lambda: _published(channel), "there is room for another one")
-    operation = end_of(began(shop))
-    assert "holds more than its limit" in operation.error
+    with pytest.raises(Refused, match="holds more than its limit"):
+        began(shop)
     assert [policy.name for policy in shop.adapter().topology().policies(VHOST)] == ["full", "short"]
     assert taken(rabbit) == [("old", number) for number in range(BACKLOG + 1)]

@@ -58,6 +58,10 @@ class RabbitMQAdministration(Administration):
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
         self._put_limits("vhost-limits", vhost, limits)
 
+    @understood()
+    def stored_limits(self, vhost: str) -> Mapping[str, int]:
+        return next((dict(row["value"] or {}) for row in self._api.get("vhost-limits", vhost)), {})
+
     def _put_limits(self, resource: str, owner: str, limits: Mapping[str, int | None]) -> None:
         for name, limit in limits.items():
             if limit is None:

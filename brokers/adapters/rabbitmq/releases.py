@@ -20,6 +20,8 @@ MIRRORS_NO_QUEUES: Final = (4, 0)
 """From here on a policy that mirrors classic queues is refused."""
 READS_LATIN_1: Final = (4, 0)
 """From here on the text of a header is read as Latin-1; before, its bytes went on to clients, who read UTF-8."""
+LOCAL_SHOVELS: Final = (4, 2)
+"""From this release on, a shovel can use the ``local`` protocol."""
 
 
 def version_of(text: str) -> tuple[int, ...]:

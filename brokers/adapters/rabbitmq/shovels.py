@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from brokers.adapters.base import NotFound, Refused
 from brokers.adapters.rabbitmq.management import Management, understood
+from brokers.adapters.rabbitmq.model import Row
 from brokers.adapters.rabbitmq.refusals import SHOVEL
-from brokers.adapters.shovels import ShovelRoute, Shovels
+from brokers.adapters.rabbitmq.releases import LOCAL_SHOVELS, version_of
+from brokers.adapters.shovels import PREFIX, Endpoint, ShovelRoute, Shovels
 from brokers.shared.translatable import gettext as _
 
 PREFETCH: Final = 500
 """Messages that are under way at a time: as many may come twice when a connection breaks."""
 _LOGIN: Final = re.compile(r"//[^/@\s]*@")
+_URI_VHOST: Final = re.compile(r"//[^/?]*/([^?]+)")
+_LINK_TARGET: Final = re.compile(r"/(queue|exchange)s/([^/]+)")
+"""An AMQP 1.0 address (rabbitmq.com/docs/amqp#address-v2)."""
+MQTT_EXCHANGE: Final = "amq.topic"
+"""The default of ``mqtt.exchange``. The management API does not report the configured value."""
+MAX_SESSION_LOOKUPS: Final = 50
+"""AMQP 1.0 connections whose links are read. Each takes a request; the others may publish to any queue."""
 
 
 class RabbitMQShovels(Shovels):
@@ -32,19 +42,23 @@ class RabbitMQShovels(Shovels):
     def start(self, vhost: str, name: str, route: ShovelRoute) -> None:
         # An address without a host is this very cluster, and takes no password.
         here = [f"amqp:///{quote(vhost, safe='')}"]
+        protocol = "local" if route.is_local else "amqp091"
         value: dict[str, Any] = {
-            "src-protocol": "amqp091",
+            "src-protocol": protocol,
             "src-uri": list(route.source) or here,
             "src-queue": route.queue,
-            "src-prefetch-count": PREFETCH,
-            "src-delete-after": "never",
-            "dest-protocol": "amqp091",
+            "src-delete-after": route.max_messages or "never",
+            "dest-protocol": protocol,
             "dest-uri": list(route.target) or here,
             "dest-exchange": route.exchange,
-            "dest-add-forward-headers": True,
+            "dest-add-forward-headers": not route.is_local,
             "ack-mode": "on-confirm",
             "reconnect-delay": route.pause,
         }
+        if route.is_local:
+            value["src-predeclared"] = True
+        else:
+            value["src-prefetch-count"] = min(PREFETCH, route.max_messages or PREFETCH)
         try:
             self._api.put("parameters", "shovel", vhost, name, body={"value": value})
         except Refused as error:
@@ -63,3 +77,71 @@ class RabbitMQShovels(Shovels):
 
     def stop(self, vhost: str, name: str) -> None:
         self._api.delete("parameters", "shovel", vhost, name)
+
+    @understood()
+    def supports_local(self) -> bool:
+        release = self._api.get("overview", columns="rabbitmq_version").get("rabbitmq_version")
+        return version_of(str(release)) >= LOCAL_SHOVELS and self._optional("shovels") is not None
+
+    @understood()
+    def local_endpoints(self, vhost: str) -> Sequence[Endpoint]:
+        # The status of a local shovel omits its URIs, so dynamic shovels are read from their definitions.
+        endpoints = [
+            Endpoint(
+                f"{row['name']} ({row['vhost']})", value.get(f"{end}-queue"), value.get(f"{end}-exchange")
+            )
+            for row in self._optional("parameters", "shovel") or ()
+            for value in [row["value"]]
+            for end in ("src", "dest")
+            if value.get(f"{end}-protocol") == "local"
+            and vhost in _vhosts_of(value[f"{end}-uri"])
+            and not row["name"].startswith(PREFIX)
+            # A shovel with a source exchange consumes from a queue of its own.
+            and (end == "dest" or "src-queue" in value)
+        ]
+        return endpoints + [
+            Endpoint(row["name"], row.get(f"{end}_queue"), row.get(f"{end}_exchange"))
+            for row in self._optional("shovels") or ()
+            for end in ("src", "dest")
+            if row.get("type") == "static" and row.get(f"{end}_protocol") == "local"
+        ]
+
+    @understood()
+    def lossy_publishers(self, vhost: str) -> Sequence[Endpoint]:
+        rows = self._api.get("vhosts", vhost, "connections", columns="name,protocol")
+        # MQTT 3 messages have no properties, and STOMP messages are stored as AMQP 0-9-1 messages.
+        publishers = [
+            Endpoint(_label(row), exchange=MQTT_EXCHANGE)
+            for row in rows
+            if "MQTT 5" in str(row.get("protocol"))
+        ]
+        amqp10 = [row for row in rows if "AMQP 1" in str(row.get("protocol"))]
+        for row in amqp10[:MAX_SESSION_LOOKUPS]:
+            publishers += self._link_targets(row)
+        return publishers + [Endpoint(_label(row)) for row in amqp10[MAX_SESSION_LOOKUPS:]]
+
+    def _link_targets(self, connection: Row) -> Iterator[Endpoint]:
+        sessions = self._optional("connections", connection["name"], "sessions")
+        if sessions is None:  # RabbitMQ lists sessions since 4.1.
+            yield Endpoint(_label(connection))
+            return
+        for link in (link for session in sessions for link in session["incoming_links"]):
+            match = _LINK_TARGET.match(str(link.get("target_address")))
+            yield Endpoint(_label(connection), **({match[1]: unquote(match[2])} if match else {}))
+
+    def _optional(self, *path: str) -> list[Row] | None:
+        """Return the rows at ``path``, or None if this release or its plugins do not have that endpoint."""
+        try:
+            rows: list[Row] = self._api.get(*path)
+        except NotFound:
+            return None
+        return rows
+
+
+def _label(connection: Row) -> str:
+    return f"{connection['name'].partition(' -> ')[0]} ({connection['protocol']})"
+
+
+def _vhosts_of(uris: str | Sequence[str]) -> set[str]:
+    matches = map(_URI_VHOST.search, [uris] if isinstance(uris, str) else uris)
+    return {unquote(match[1]) if match else "/" for match in matches}

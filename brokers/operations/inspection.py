@@ -1,0 +1,231 @@
+"""Reads the exact counts of queues and the properties of their messages, without putting a message at risk."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Final
+
+from brokers.adapters.amqp_client import AmqpClient
+from brokers.adapters.base import Cluster, ClusterError, NotFound, Queue
+from brokers.adapters.shovels import Endpoint
+from brokers.adapters.topology import QueueBehavior
+from brokers.operations.move_plan import clients_reaching
+from brokers.operations.placement import some
+from brokers.operations.risks import Risk
+from brokers.shared.naming import queue_name
+from brokers.shared.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
+
+PLAN_TIMEOUT_S: Final = 5.0
+"""Time that a plan spends on reading messages, for all of its queues together."""
+BATCH_SIZE: Final = 1000
+BATCH_BYTES: Final = 32 << 20
+MAX_PLAN_BYTES: Final = 256 << 20
+"""Bytes of one queue that a plan reads. RabbitMQ holds them as unacknowledged until the inspection ends."""
+DELIVERY_TIMEOUT_S: Final = 2.0
+AMQP10_TYPE: Final = "amqp-1.0"
+"""The ``type`` property that RabbitMQ gives a message whose AMQP 1.0 body has no AMQP 0-9-1 equivalent."""
+
+
+@dataclass(slots=True)
+class Contents:
+    """The properties of a queue's messages that determine whether a transfer is safe."""
+
+    inspected: int = 0
+    bytes: int = 0
+    is_complete: bool = False
+    """True if all messages were inspected."""
+    priorities: list[int] = field(default_factory=list)
+    has_expiration: bool = False
+    has_user_id: bool = False
+    has_amqp10: bool = False
+
+    @classmethod
+    def of(cls, stored: Mapping[str, Any], name: str) -> Contents:
+        """Return the contents of a queue from the parameters or the cursor of an operation."""
+        return cls(**stored.get("contents", {}).get(name, {}))
+
+    def add(self, properties: Mapping[str, Any], size: int) -> None:
+        self.inspected += 1
+        self.bytes += size
+        if (priority := properties.get("priority") or 0) not in self.priorities:
+            self.priorities.append(priority)
+        self.has_expiration |= properties.get("expiration") is not None
+        self.has_user_id |= properties.get("user_id") is not None
+        self.has_amqp10 |= properties.get("type") == AMQP10_TYPE
+
+    def known_priorities(self, source: QueueBehavior) -> frozenset[int | None] | None:
+        """Return ``Transfer.priorities``. Unread messages are assumed to have priorities in a priority queue."""
+        if source.priorities.max_priority and not self.is_complete:
+            return None
+        return frozenset(self.priorities)
+
+
+def as_json(contents: Mapping[str, Contents]) -> dict[str, Any]:
+    return {name: asdict(entry) for name, entry in contents.items()}
+
+
+def with_counts(queue: Queue, ready: int, consumers: int) -> Queue:
+    """Return ``queue`` with exact counts. The size is scaled from the statistics, and None if they have none."""
+    messages = ready + (queue.unacked or 0)
+    size = None if messages else 0
+    if queue.messages and queue.bytes is not None:
+        size = queue.bytes * messages // queue.messages
+    return replace(queue, ready=ready, messages=messages, bytes=size, consumers=consumers)
+
+
+class QueueCounter:
+    """Counts messages and consumers with a passive ``queue.declare``, which is current and covers all protocols.
+
+    If the console cannot connect to the virtual host, the counts remain those of the statistics.
+    """
+
+    def __init__(self, cluster: Cluster, vhost: str) -> None:
+        self._cluster, self._vhost = cluster, vhost
+        self._client: AmqpClient | None = None
+        self._can_connect = True
+
+    def client(self) -> AmqpClient | None:
+        if self._can_connect and (self._client is None or self._client.closed):
+            try:
+                self._client = self._cluster.connector(vhost=self._vhost)()
+            except ClusterError as error:
+                logger.info("no AMQP connection to count the queues of %r: %s", self._vhost, error)
+                self._client, self._can_connect = None, False
+        return self._client
+
+    def refresh(self, queue: Queue) -> Queue:
+        """Return ``queue`` with exact counts, which are None if it is unavailable. Raises ``ClusterError``."""
+        if queue.type == "stream" or (client := self.client()) is None:
+            return queue
+        try:
+            return with_counts(queue, *client.count(queue.name))
+        except NotFound:  # Also the reply for a classic queue whose node is down.
+            return replace(queue, ready=None, messages=None, bytes=None)
+
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.close()
+
+
+def count_exactly(cluster: Cluster, queues: Sequence[Queue]) -> list[Queue]:
+    """Return ``queues``, which are of one virtual host, with exact counts."""
+    if not queues:
+        return []
+    with closing(QueueCounter(cluster, queues[0].vhost)) as counter:
+        return [counter.refresh(queue) for queue in queues]
+
+
+def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Contents]:
+    """Inspect, for a plan, those of ``queues`` for which that is harmless. They must have exact counts."""
+    contents = {queue.name: Contents(is_complete=queue.messages == 0) for queue in queues}
+    filled = [queue for queue in queues if queue.ready]
+    if not filled:
+        return contents
+    behaviors, deadline = cluster.topology().behaviors(filled), time.monotonic() + PLAN_TIMEOUT_S
+    with closing(QueueCounter(cluster, filled[0].vhost)) as counter:
+        for queue in filled:
+            if time.monotonic() > deadline:
+                break
+            entry = contents[queue.name]
+            if not cluster.messages().takes:
+                batches = _browse(cluster, queue, entry)
+            elif _can_requeue(queue, behaviors[queue.key]) and (client := counter.client()):
+                batches = consume_and_requeue(client, queue, entry)
+            else:
+                continue
+            for _batch in batches:
+                if time.monotonic() > deadline or entry.bytes > MAX_PLAN_BYTES:
+                    counter.close()  # The broker requeues the deliveries.
+                    break
+    return contents
+
+
+def _can_requeue(queue: Queue, behavior: QueueBehavior) -> bool:
+    # A quorum queue counts a requeue as a failed delivery, consumers would receive later messages first, and a
+    # queue with a limit or a TTL may drop a message when it returns.
+    return queue.type == "classic" and not (
+        queue.consumers or behavior.is_bounded or behavior.ttl is not None
+    )
+
+
+def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Iterator[None]:
+    position: int | None = 0
+    while position is not None:
+        page = cluster.messages().peek(queue.key, first=position, count=BATCH_SIZE, max_bytes=0)
+        for message in page.messages:
+            contents.add(message["properties"], message["payload_bytes"])
+        position = page.onward
+        contents.is_complete = position is None
+        yield
+
+
+def consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) -> Iterator[None]:
+    """Add the ready messages of a classic queue to ``contents``, yielding after each batch, and requeue them.
+
+    They keep their order and are marked as redelivered. A caller that stops early must close ``client``.
+    """
+    ready = queue.ready or 0
+    # Without statistics the size of the messages is unknown until the first batch has been read.
+    size = (queue.bytes or 0) // (queue.messages or 1) or BATCH_BYTES // 10
+    while contents.inspected < ready:
+        prefetch = max(1, min(BATCH_SIZE, BATCH_BYTES // size, ready - contents.inspected))
+        # Cancelling a consumer keeps its deliveries unacknowledged, so the next consumer receives the next batch.
+        tag, received = client.consume(queue.name, prefetch), 0
+        while received < prefetch and (delivery := client.next(DELIVERY_TIMEOUT_S)):
+            properties = delivery.properties
+            names = ("priority", "expiration", "user_id", "type")
+            contents.add({name: getattr(properties, name) for name in names}, len(delivery.body))
+            received += 1
+        client.leave(tag)
+        if received < prefetch and not client.count(queue.name)[0]:  # The others have expired.
+            ready = contents.inspected
+        size = max(1, contents.bytes // max(1, contents.inspected))
+        if contents.inspected < ready:
+            yield
+    client.requeue_all()
+    client.count(queue.name)  # The reply confirms that the requeue has been processed.
+    contents.is_complete = not queue.unacked
+
+
+def alteration_risks(
+    cluster: Cluster,
+    queues: Iterable[Queue],
+    contents: Mapping[str, Contents],
+    publishers: Sequence[Endpoint],
+) -> Iterator[Risk]:
+    """Yield the evidence that a transfer over AMQP 0-9-1 would alter messages.
+
+    ``publishers`` is the result of ``Shovels.lossy_publishers``.
+    """
+    for queue in queues:
+        values = {"queue": queue_name(*queue.key)}
+        if contents[queue.name].has_amqp10:
+            text = _(
+                "%(queue)s: it holds AMQP 1.0 messages, which lose properties in a transfer over AMQP 0-9-1. "
+                "Let consumers empty the queue first."
+            )
+            yield Risk("alteration", text % values)
+        elif clients := clients_reaching(queue, publishers, cluster.topology()):
+            text = _(
+                "%(queue)s: messages from %(clients)s can lose properties in a transfer over AMQP 0-9-1. "
+                "Stop these publishers and let consumers empty the queue first."
+            )
+            yield Risk("alteration", text % {**values, "clients": some(clients)})
+
+
+def describe_inspection(cluster: Cluster, contents: Mapping[str, Contents]) -> Iterator[str]:
+    """Yield the plan line that discloses the side effect of the inspection, if it had one."""
+    if cluster.messages().takes and any(entry.inspected for entry in contents.values()):
+        yield _(
+            "To check their properties, this plan read and requeued messages, which marks them as redelivered."
+        )
+
+
+def uninspected(contents: Mapping[str, Contents]) -> list[str]:
+    return [name for name, entry in contents.items() if not entry.is_complete]

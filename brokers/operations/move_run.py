@@ -1,0 +1,371 @@
+"""Runs and verifies the shovels of a move. ``move-queue`` and ``move-vhost`` differ only in their preparation."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import cache
+from typing import Any, Final
+
+from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, Refused
+from brokers.adapters.shovels import Endpoint
+from brokers.adapters.topology import Overflow, Policy
+from brokers.operations import counted, move_way
+from brokers.operations.base import Params, Step
+from brokers.operations.conservation import Tally, Transfer, preflight
+from brokers.operations.inspection import Contents, QueueCounter, alteration_risks, count_exactly
+from brokers.operations.move_plan import Users, has_exchange, shovels_of
+from brokers.operations.move_way import DELETED, MoveProgress, Passage, Way, outage
+from brokers.operations.risks import risk_refusal
+from brokers.shared.naming import queue_name
+from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import joined
+
+START_TIMEOUT_S: Final = 5.0
+"""Time that one poll spends on starting shovels. The next poll starts the remaining ones."""
+MAX_REPORTED_QUEUES: Final = 50
+"""Queues whose progress is stored with the operation."""
+
+
+def queue_names(params: Params) -> Sequence[str]:
+    """Return the names of the queues that a planned move covers."""
+    names: Sequence[str] = params["names"] if "names" in params else [params["name"]]
+    return names
+
+
+def find_queues(cluster: Cluster, vhost: str, names: Sequence[str]) -> list[Queue]:
+    """Return those of the named queues that exist."""
+    if len(names) != 1:
+        wanted = {(vhost, name) for name in names}
+        return [queue for queue in cluster.snapshot().queues if queue.key in wanted]
+    try:
+        return [cluster.queue(vhost, names[0])]
+    except NotFound:
+        return []
+
+
+def lossy_publishers(passage: Passage) -> Sequence[Endpoint]:
+    return shovels.lossy_publishers(passage.origin) if (shovels := shovels_of(passage.source)) else ()
+
+
+def describe_transfers(
+    passage: Passage,
+    params: Params,
+    pairs: Sequence[tuple[Queue, Queue]],
+    new_policies: Sequence[Policy] = (),
+    new_exchanges: Iterable[str] = (),
+) -> dict[str, Transfer]:
+    """Return the transfer for each pair of source and destination, by queue name.
+
+    ``new_policies`` and ``new_exchanges`` are those that the move has yet to create at the destination.
+    """
+    here, there, created = passage.source.topology(), passage.target.topology(), set(new_exchanges)
+    sources = here.behaviors([source for source, _destination in pairs])
+    destinations = there.behaviors([destination for _source, destination in pairs], new_policies)
+
+    @cache
+    def is_left_behind(exchange: str | None) -> bool:
+        if not exchange or exchange in created or not has_exchange(here, passage.origin, exchange):
+            return False
+        # Every virtual host has the predeclared exchanges, including one that the move has yet to create.
+        return not here.exchange(passage.origin, exchange).predeclared and not has_exchange(
+            there, passage.end, exchange
+        )
+
+    transfers = {}
+    for source, destination in pairs:
+        behavior, contents = destinations[destination.key], Contents.of(params, source.name)
+        is_full = destination.messages == behavior.settings.max_length
+        transfers[source.name] = Transfer(
+            destination,
+            behavior,
+            # An empty source can still receive messages, so the destination's settings matter for it too.
+            1 if source.messages == 0 and not is_full else source.messages,
+            source.bytes,
+            sources[source.key],
+            contents.known_priorities(sources[source.key]),
+            requeues_rejected=True,
+            retries_rejected=True,
+            lacks_dead_letter_exchange=is_left_behind(behavior.settings.dead_letter_exchange),
+        )
+    return transfers
+
+
+def free_capacity(transfer: Transfer, message_bytes: int | None) -> int | None:
+    """Return the number of messages that fit before the destination drops any, or None if it never does."""
+    settings, queue = transfer.behavior.settings, transfer.destination
+    if settings.overflow is not Overflow.DROP_HEAD:
+        return None
+    capacities = []
+    if settings.max_length is not None:
+        capacities.append(settings.max_length - (queue.messages or 0))
+    if settings.max_bytes is not None:
+        free_bytes = settings.max_bytes - (queue.bytes or 0)
+        capacities.append(free_bytes // message_bytes if message_bytes else min(1, free_bytes))
+    return min(capacities, default=None)
+
+
+class MoveRun:
+    """Keeps a shovel running for each source queue that has messages, until all of them are idle.
+
+    The preflight is repeated at every poll. A queue that fails it stops moving, and the others continue.
+    """
+
+    def __init__(self, passage: Passage, params: Params, cursor: Mapping[str, Any]) -> None:
+        self._passage, self._params = passage, params
+        self._ways = {
+            name: Way(passage, name, f"-{number}" if "names" in params else "")
+            for number, name in enumerate(queue_names(params))
+        }
+        self._cursor = dict(cursor)
+        self._progress = MoveProgress(cursor)
+        self._failed: dict[str, str] = dict(cursor.get("failed", {}))
+        self._outages: dict[str, Sequence[float]] = dict(cursor.get("outages", {}))
+        self._baselines: dict[str, dict[str, Any]] = dict(cursor.get("baselines", {}))
+        self._message_bytes: dict[str, int] = dict(cursor.get("message_bytes", {}))
+        self._limits: dict[str, list[int | None]] = dict(cursor.get("limits", {}))
+        """The length limits of each destination at the time when its shovel was started."""
+        self._source_counter = QueueCounter(passage.source, passage.origin)
+        self._target_counter = QueueCounter(passage.target, passage.end)
+
+    def steps(self) -> Generator[Step, None, dict[str, Any]]:
+        """Yield a step per poll, and return the last cursor."""
+        with closing(self._source_counter), closing(self._target_counter):
+            while not self._progress.over and not (self._failed and len(self._failed) == len(self._ways)):
+                began = time.monotonic()
+                step = self._poll()
+                self._cursor = dict(step.cursor)
+                yield step
+                move_way.rest(began)
+        self._passage.close()
+        return self._cursor
+
+    def _poll(self) -> Step:
+        passage = self._passage
+        started = passage.started()
+        pairs = self._read_queues()
+        is_connected = self._check_connections(started)
+        # A count that is unknown is not zero.
+        unknown = sum(None in (source.messages, destination.messages) for source, destination in pairs)
+        pairs = [pair for pair in pairs if None not in (pair[0].messages, pair[1].messages)]
+        if unknown and len(self._ways) == 1:
+            raise NotNow(_("the messages cannot be counted while the node of a queue is down"))
+        transfers = self._check_risks(pairs, started)
+        sources = [source for source, _destination in pairs if source.name not in self._failed]
+        consumers = self._record_use(sources, transfers, started)
+        has_started = self._start_shovels(sources, transfers, started)
+        self._progress.observe(
+            left=unknown + sum(source.messages or 0 for source in sources),
+            consumers=consumers,
+            # The shovel's deliveries are counted whichever protocol or feature brought the messages.
+            activity=sum(sum(source.counts.values()) for source in sources),
+            has_shovels=has_started or bool(started),
+        )
+        if self._progress.should_stop_shovels:
+            passage.stop_shovels()
+        users = Users.of(sources, passage.source, passage.name)
+        state = {
+            "failed": dict(self._failed),
+            "outages": dict(self._outages),
+            "baselines": dict(self._baselines),
+            "message_bytes": dict(self._message_bytes),
+            "limits": dict(self._limits),
+            "rows": _progress_rows(sources, users),
+        }
+        return self._progress.step({**self._cursor, **state}, users, is_connected=is_connected)
+
+    def _fail(self, name: str, reason: str) -> None:
+        self._ways[name].close()
+        self._failed[name] = reason
+
+    def _read_queues(self) -> list[tuple[Queue, Queue]]:
+        """Return the source and the destination of each queue that is still moving."""
+        passage, names = self._passage, [name for name in self._ways if name not in self._failed]
+        destinations = {queue.name: queue for queue in find_queues(passage.target, passage.end, names)}
+        pairs = []
+        for source in find_queues(passage.source, passage.origin, names):
+            if source.name not in destinations:
+                self._fail(source.name, _(DELETED))
+                continue
+            # The destination is counted first, so that a message that moves in between is not counted twice.
+            destination = self._target_counter.refresh(destinations[source.name])
+            pairs.append(self._with_sizes(self._source_counter.refresh(source), destination))
+        return pairs
+
+    def _with_sizes(self, source: Queue, destination: Queue) -> tuple[Queue, Queue]:
+        """Estimate the sizes that the statistics do not report yet from the last known average."""
+        name, contents = source.name, Contents.of(self._params, source.name)
+        for size, count in ((source.bytes, source.messages), (destination.bytes, destination.messages)):
+            if size and count:
+                self._message_bytes[name] = max(1, size // count)
+                break
+        if contents.inspected:
+            self._message_bytes.setdefault(name, max(1, contents.bytes // contents.inspected))
+        source, destination = (
+            replace(queue, bytes=self._message_bytes.get(name, 0) * (queue.messages or 0))
+            if queue.bytes is None
+            else queue
+            for queue in (source, destination)
+        )
+        return source, destination
+
+    def _check_connections(self, started: frozenset[str]) -> bool:
+        """Fail the queues whose shovels cannot stay connected. Return whether all shovels are connected now."""
+        connected, now = self._passage.connected(), time.time()
+        previous, self._outages = self._outages, {}
+        for name, way in self._ways.items():
+            if name in self._failed or way.name not in started:
+                continue
+            if current := outage(previous.get(name, []), now, connected=way.name in connected):
+                self._outages[name] = current
+                if current[0] > move_way.APART:
+                    self._fail(name, self._passage.unconnected())
+        return started <= connected
+
+    def _check_risks(
+        self, pairs: Sequence[tuple[Queue, Queue]], started: frozenset[str]
+    ) -> dict[str, Transfer]:
+        """Fail the queues that have a risk that was not accepted, and return the transfers."""
+        # A running shovel's unacknowledged messages may be in the destination already.
+        pairs = [
+            (_ready_only(source) if self._ways[source.name].name in started else source, destination)
+            for source, destination in pairs
+        ]
+        transfers = describe_transfers(self._passage, self._params, pairs)
+        publishers = lossy_publishers(self._passage)
+        for source, _destination in pairs:
+            name = source.name
+            alterations = alteration_risks(self._passage.source, [source], {name: Contents()}, publishers)
+            reason = risk_refusal([*preflight(transfers[name]), *alterations], self._params)
+            if reason and name not in self._failed:
+                self._fail(name, reason)
+        return transfers
+
+    def _record_use(
+        self, sources: Sequence[Queue], transfers: Mapping[str, Transfer], started: frozenset[str]
+    ) -> int:
+        """Record the counts that the final reconciliation needs. Return the number of the sources' consumers."""
+        total = 0
+        for source in sources:
+            name, transfer = source.name, transfers[source.name]
+            destination = transfer.destination
+            consumers = max(0, source.consumers - (self._ways[name].name in started))
+            total += consumers
+            can_expire = Contents.of(self._params, name).has_expiration or (
+                transfer.source is not None and transfer.source.ttl is not None
+            )
+            baseline = self._baselines.get(name) or {
+                "backlog": source.ready or 0,
+                "acked": source.counts.get("acked", 0),
+                "present": destination.ready or 0,
+                "published": destination.counts.get("published", 0),
+                "delivered": destination.counts.get("delivered", 0),
+                "is_countable": not can_expire,
+            }
+            self._baselines[name] = {
+                **baseline,
+                "backlog": 0 if consumers else baseline["backlog"],
+                "is_countable": baseline["is_countable"] and not destination.consumers,
+            }
+        return total
+
+    def _start_shovels(
+        self, sources: Sequence[Queue], transfers: Mapping[str, Transfer], started: frozenset[str]
+    ) -> bool:
+        """Start the missing shovels of the sources that have messages. Return whether any was started."""
+        deadline, has_started = time.monotonic() + START_TIMEOUT_S, False
+        accepts_loss = "loss" in (self._params.get("accept_risks") or ())
+        for source in sources:
+            way, transfer = self._ways[source.name], transfers[source.name]
+            # Publishers can fill the destination between two polls, so the shovel must stop on its own when full.
+            capacity = None if accepts_loss else free_capacity(transfer, self._message_bytes.get(source.name))
+            limits = [transfer.behavior.settings.max_length, transfer.behavior.settings.max_bytes]
+            if way.name in started:
+                if capacity is not None and (
+                    capacity <= 0 or limits != self._limits.get(source.name, limits)
+                ):
+                    way.close()  # Its message count is out of date. The next poll starts it again if there is room.
+                continue
+            if not source.ready or time.monotonic() > deadline:
+                continue
+            self._limits[source.name] = limits
+            if not started and not has_started:
+                self._passage.open()
+            delivery_limit = transfer.source.settings.delivery_limit if transfer.source else None
+            try:
+                # The preflight has found room for the ready messages, even if the estimate rounds down to none.
+                way.open(delivery_limit, None if capacity is None else max(1, capacity))
+            except NotNow:
+                raise
+            except (NotFound, Refused) as error:
+                self._fail(source.name, str(error))
+            else:
+                has_started = True
+        return has_started
+
+
+def _ready_only(queue: Queue) -> Queue:
+    ready = queue.ready or 0
+    return replace(queue, messages=ready, bytes=(queue.bytes or 0) * ready // (queue.messages or 1))
+
+
+def _progress_rows(sources: Iterable[Queue], users: Users) -> list[list[object]]:
+    """Return the name, the backlog and the clients of the queues that are not idle, the largest first."""
+    rows: list[list[object]] = []
+    for queue in sorted(sources, key=lambda queue: -(queue.messages or 0)):
+        clients = [users.by_queue[queue.name]] if queue.name in users.by_queue else []
+        if queue.publish_rate:
+            clients.append(_("still filled"))
+        if queue.messages or clients:
+            rows.append([queue.name, queue.messages, joined("; ", clients)])
+    return rows[:MAX_REPORTED_QUEUES]
+
+
+def _moved_queues(cluster: Cluster, vhost: str, result: Mapping[str, Any]) -> dict[str, Queue]:
+    queues = count_exactly(cluster, find_queues(cluster, vhost, list(result["baselines"])))
+    return {queue.name: queue for queue in queues}
+
+
+def count_arrivals(passage: Passage, result: Mapping[str, Any]) -> Iterator[Tally]:
+    """Compare the growth of each destination with the number of messages that its shovel transferred.
+
+    The growth proves nothing if messages were consumed from the destination or could expire. Such queues rely on
+    the publisher confirms of the shovel and on the preflight.
+    """
+    sources = _moved_queues(passage.source, passage.origin, result)
+    for name, destination in _moved_queues(passage.target, passage.end, result).items():
+        baseline = result["baselines"][name]
+        was_consumed = (
+            destination.consumers or destination.counts.get("delivered", 0) != baseline["delivered"]
+        )
+        if was_consumed or not baseline["is_countable"] or destination.type == "stream":
+            continue
+        # Other consumers add to the first counter, rejections and other publishers to the second.
+        transferred = min(
+            (sources[name].counts.get("acked", 0) if name in sources else 0) - baseline["acked"],
+            destination.counts.get("published", 0) - baseline["published"],
+        )
+        # The counters are absent at first, and a leader change resets them.
+        if transferred <= 0:
+            transferred = 0 if name in result["failed"] else baseline["backlog"]
+        arrived = None if destination.ready is None else max(0, destination.ready - baseline["present"])
+        yield Tally(queue_name(*destination.key), transferred, arrived)
+
+
+def find_leftovers(passage: Passage, result: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each queue that did not move completely."""
+    for name, reason in result["failed"].items():
+        yield _("%(queue)s was not moved completely. %(reason)s") % {"queue": name, "reason": reason}
+    destinations = _moved_queues(passage.target, passage.end, result)
+    for name, source in _moved_queues(passage.source, passage.origin, result).items():
+        values = {"queue": name, "messages": counted.messages(source.messages or 0)}
+        if name in result["failed"]:
+            continue
+        if name not in destinations:
+            yield _("The destination queue %(queue)s no longer exists.") % values
+        elif source.messages is None:
+            yield _("The messages in the source queue %(queue)s could not be counted.") % values
+        elif source.messages:
+            yield _("The source queue %(queue)s still holds %(messages)s. Run the move again.") % values
