@@ -382,6 +382,8 @@ class BackupQueue(models.Model):
     messages = models.PositiveBigIntegerField(default=0)
     size = models.PositiveBigIntegerField(default=0)
     gone = models.PositiveBigIntegerField(default=0)
+    gaps = models.JSONField(default=list, help_text="Unreadable offsets. See adapters.gaps.Gap.")
+    converted = models.PositiveBigIntegerField(default=0, help_text="Messages converted from AMQP 1.0.")
     held = models.PositiveBigIntegerField(default=0, help_text="Messages that were in the queue.")
     moments = models.JSONField(
         default=list, help_text="Of all that came into a queue: when. See adapters.content.Moments."

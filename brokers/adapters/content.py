@@ -5,16 +5,17 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
 from brokers.adapters.base import Queue, QueueKey
+from brokers.adapters.definition_items import Definitions as Definitions
+from brokers.adapters.definition_items import Omission, Row
+from brokers.adapters.gaps import Gap
 from brokers.engine.control.definition_rows import identity as identity
 
 SourceKey = QueueKey | tuple[str, str, str]
 """A queue's vhost and name; or vhost, exchange and ``DELAYED``: what waits in a delayed exchange."""
 DELAYED: Final = "delayed"
-Definitions = Mapping[str, Sequence[Mapping[str, Any]]]
-"""As RabbitMQ lays them out: section -> items."""
 Runs = Sequence[tuple[int, int]]
 """Stretches [first, end) of positions, ascending."""
 Moments = Sequence[tuple[int, int]]
@@ -42,6 +43,10 @@ class Chunk:
     at: int
     skip: int
     gone: int
+    gaps: Sequence[Gap] = ()
+    """The messages before ``at`` that could not be read."""
+    converted: int = 0
+    """The number of messages in ``data`` that were converted from AMQP 1.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +79,23 @@ class BatchPosition:
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """What an import of definitions came to: counts by section, and what is there and different."""
+    """The numbers of created and existing items by section, and the items that the broker rejected."""
 
     made: Mapping[str, int]
     kept: Mapping[str, int]
-    conflicts: Sequence[str]
+    rejected: Sequence[Omission]
+
+    @property
+    def conflicts(self) -> list[str]:
+        """The rejected items with their reasons, as text."""
+        return list(map(str, self.rejected))
+
+
+class Backlog(NamedTuple):
+    """The current number of a queue's ready messages (of a stream: all messages) and of its consumers."""
+
+    ready: int
+    consumers: int
 
 
 FOREVER: Final = 1 << 63
@@ -94,6 +111,8 @@ class Content(ABC):
     """Batches that are written at a time."""
     batch: ClassVar[int] = 4096
     """Messages in one of them at most."""
+    is_write_idempotent: ClassVar[bool] = True
+    """False if a batch that is written twice arrives twice."""
 
     @abstractmethod
     def definitions(self) -> tuple[str, Definitions]:
@@ -105,7 +124,19 @@ class Content(ABC):
 
     @abstractmethod
     def import_definitions(self, definitions: Definitions) -> Imported:
-        """Make what is not there; what is there stays."""
+        """Create the items that do not exist, and never change an existing one. A rejected item stops no other."""
+
+    def unsupported(self, definitions: Definitions) -> Iterable[Omission]:
+        """Return the items and settings that an import is known to reject or drop. Changes nothing."""
+        return ()
+
+    def exports(self, section: str, row: Row) -> bool:
+        """Return False for a queue or an exchange that ``definitions`` omits even when it exists."""
+        return True
+
+    @abstractmethod
+    def backlog(self, queue: QueueKey) -> Backlog:
+        """Ask the queue itself for its counts, rather than cached statistics. Raises ``NotFound``."""
 
     def saved(self, queues: Iterable[Queue]) -> list[Queue]:
         """Those of all the cluster's ``queues`` whose messages can be read; leader and replicas are whom to ask."""

@@ -3,8 +3,11 @@ amount to."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.model.blocks import BlockReader, MessageBlock, decode_entries, encode_entry, whole
-from brokers.engine.core.model.entries import MOVE, PUBLISHES, EntryMessages
+from brokers.engine.core.model.entries import MOVE, PUBLISHES, EntryMessages, split
 from brokers.engine.core.model.queue_state import QueueState
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 
@@ -22,3 +25,9 @@ __all__ = [
     "encode_entry",
     "whole",
 ]
+
+
+def priorities_in(blocks: Iterable[MessageBlock]) -> frozenset[int | None]:
+    """Return the distinct values of the ``priority`` property of the messages in ``blocks``."""
+    headers = (header for block in blocks for _route, header, _body in split(block.ends, block.data))
+    return frozenset(decode_properties(header).priority for header in headers)

@@ -65,19 +65,13 @@ def behavior_of(queue: Queue, definition: Mapping[str, object]) -> QueueBehavior
 
 def merged_definition(queue: Queue, policies: Sequence[Policy]) -> Mapping[str, object]:
     """Return the merged definitions of the policy and the operator policy that apply to ``queue``."""
-    regular, operator = (
-        model.effective(
-            [
-                as_model(policy)
-                for policy in policies
-                if (policy.vhost, policy.operator) == (queue.vhost, flag)
-            ],
-            queue.name,
-            *queue.policy_kinds,
-        )
-        for flag in (False, True)
-    )
-    return model.merged(regular, operator)
+    return model.merged(*(effective_policy(queue, policies, operator=flag) for flag in (False, True)))
+
+
+def effective_policy(queue: Queue, policies: Sequence[Policy], *, operator: bool) -> model.Policy | None:
+    """Return the policy, or the operator policy, that applies to ``queue``."""
+    candidates = [policy for policy in policies if (policy.vhost, policy.operator) == (queue.vhost, operator)]
+    return model.effective(list(map(as_model, candidates)), queue.name, *queue.policy_kinds)
 
 
 def as_model(policy: Policy) -> model.Policy:

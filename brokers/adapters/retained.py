@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from brokers.adapters.base import QueueKey, Refused
+from brokers.adapters.gaps import Gap
 from brokers.engine.control.message_rows import Message, Replay, Stretch
 from brokers.engine.control.message_rows import Recipient as Recipient
 from brokers.engine.node.message_traces import OUTCOMES as OUTCOMES
@@ -34,6 +35,8 @@ class History:
     complete: bool = True
     search_gaps: Mapping[str, int] = field(default_factory=dict)
     """The number of messages that the search could not examine completely, by ``SearchGap``."""
+    gaps: Sequence[Gap] = ()
+    """The messages among those positions that could not be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,10 @@ class Found:
     messages: Sequence[Message]
     search_gaps: Mapping[str, int] = field(default_factory=dict)
     """The number of messages that the search could not examine completely, by ``SearchGap``."""
+    gaps: Sequence[Gap] = ()
+    """Unreadable messages, which ``count`` omits. Without a filter only the first messages are checked."""
+    converted: int = 0
+    """Checked messages that AMQP 0-9-1 delivers with altered AMQP 1.0 sections."""
 
 
 @dataclass(frozen=True, slots=True)

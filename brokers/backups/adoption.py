@@ -79,6 +79,8 @@ def adopt(cluster: Cluster, manifest: Manifest) -> Backup:
                 size=queue.bytes,
                 gone=queue.gone,
                 moments=queue.moments,
+                gaps=queue.gaps,
+                converted=queue.converted,
                 done=True,
             )
             for number, queue in enumerate(manifest.queues, 1)

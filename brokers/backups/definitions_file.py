@@ -8,6 +8,7 @@ from typing import Final
 
 from django.utils import timezone
 
+from brokers.adapters.definition_items import CLUSTER_IDENTITY, GLOBAL_PARAMETERS
 from brokers.backups.adoption import adopt
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
@@ -25,6 +26,7 @@ NAMES: Final = {
     "permissions": ("vhost", "user"),
     "topic_permissions": ("vhost", "user", "exchange"),
     "parameters": ("vhost", "component", "name"),
+    GLOBAL_PARAMETERS: ("name",),
     "policies": ("vhost", "name"),
     "exchanges": ("vhost", "name"),
     "queues": ("vhost", "name"),
@@ -55,9 +57,11 @@ def take_in(cluster: Cluster, raw: bytes) -> Backup:
         found = None
     sections = {}
     if isinstance(found, dict):
-        # Beside its sections there are the release, and what makes it that cluster.
-        sections = {name: rows for name, rows in found.items() if isinstance(rows, list) and name in NAMES}
-    if not sections or not all(isinstance(row, dict) for rows in sections.values() for row in rows):
+        # Unknown sections are stored too, so that the plan can report them.
+        sections = {name: rows for name, rows in found.items() if isinstance(rows, list)}
+    if NAMES.keys().isdisjoint(sections) or not all(
+        isinstance(row, dict) for rows in sections.values() for row in rows
+    ):
         raise BackupError(
             _("this file holds no definitions; export them by: rabbitmqctl export_definitions FILE.json")
         )
@@ -73,6 +77,9 @@ def take_in(cluster: Cluster, raw: bytes) -> Backup:
             )
             % {"where": error.json_path.removeprefix("$."), "what": error.message[:200]}
         )
+    if GLOBAL_PARAMETERS in sections:
+        rows = sections[GLOBAL_PARAMETERS]
+        sections[GLOBAL_PARAMETERS] = [row for row in rows if row["name"] not in CLUSTER_IDENTITY]
     store, keys, now = Store(), Keys.load(), timezone.now()
     name = f"{cluster.slug}-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     manifest = Manifest(

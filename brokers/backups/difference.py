@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from brokers.adapters.content import Definitions, identity
+from brokers.adapters.definition_items import Row, tag_list, vhost_metadata
 
 NAMED: Final = 8
 """Definitions of each section that are named; more are counted."""
@@ -32,7 +33,9 @@ def difference(saved: Definitions, present: Definitions) -> Difference:
         missing[section] = [_called(row) for key, row in before.items() if key not in now]
         new[section] = [_called(row) for key, row in now.items() if key not in before]
         different[section] = [
-            _called(row) for key, row in before.items() if key in now and _differ(row, now[key])
+            _called(row)
+            for key, row in before.items()
+            if key in now and differing_fields(section, row, now[key])
         ]
     return Difference(missing, different, new)
 
@@ -56,6 +59,27 @@ def _called(row: Mapping[str, Any]) -> str:
     return str(row.get("name") or row.get("user"))
 
 
-def _differ(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    """Of what only one of them says, nobody knows what the other would; releases say more and more."""
-    return any(one[name] != other[name] for name in one.keys() & other.keys())
+def differing_fields(section: str, saved: Row, present: Row) -> list[str]:
+    """Return the names of the fields in which an existing item differs from its ``saved`` definition.
+
+    A field that only one side has is skipped, because releases export different fields. Limits are the exception.
+    """
+    if section == "vhosts":
+        saved, present = vhost_metadata(saved), vhost_metadata(present)
+    elif section == "users":
+        present = {"limits": {}, **present}
+    return sorted(
+        name for name in saved.keys() & present.keys() if not _is_same(name, saved[name], present[name])
+    )
+
+
+def _is_same(name: str, saved: Any, present: Any) -> bool:
+    if name == "tags":
+        return set(tag_list(saved)) == set(tag_list(present))
+    if isinstance(saved, Mapping) and isinstance(present, Mapping):
+        # Brokers add these keys with their defaults.
+        implied = {"arguments": ("x-queue-type",), "value": ("apply-to", "priority")}.get(name, ())
+        return saved == {key: value for key, value in present.items() if key in saved or key not in implied}
+    return bool(saved == present) or (
+        name in ("arguments", "limits", "password_hash") and not (saved or present)
+    )

@@ -11,15 +11,16 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from brokers.adapters.content import DELAYED, FOREVER, Moments, SourceKey
+from brokers.adapters.gaps import Gap, clip, count_messages
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from brokers.backups.signed import opened, sealed
 from brokers.backups.store import FILE, Store
 from brokers.shared.translatable import gettext as _
 
-FORMAT: Final = 5
-"""Format 2 added delayed exchanges and ``left_out``, format 3 histories, format 4 partial backups, and format 5
-the console's database and keyed digests."""
+FORMAT: Final = 6
+"""Format 2 added delayed exchanges and ``left_out``, format 3 histories, format 4 partial backups, format 5
+the console's database and keyed digests, and format 6 the gaps of streams."""
 FILE_NAME: Final = "manifest.json"
 HOLDS: Final = "manifest"
 MAX_MANIFEST: Final = 256 << 20
@@ -61,6 +62,10 @@ class SavedQueue:
     """Not empty: it is all that came into the queue, settled or not; and this tells when."""
     waiting: int = 0
     """Of such a one the position from which on messages were in the queue, where they are settled in order."""
+    gaps: tuple[Gap, ...] = ()
+    """The messages that could not be read. ``Manifest.left_out`` lists the queue too."""
+    converted: int = 0
+    """The number of messages that RabbitMQ converted from AMQP 1.0."""
 
     @property
     def key(self) -> SourceKey:
@@ -80,10 +85,11 @@ class SavedQueue:
 
     def within(self, first: int, end: int) -> int:
         """How many messages have these positions, but for a few that a stream takes for itself."""
-        if not self.moments:
+        if not self.moments or (first, end) == (0, FOREVER):
             return self.messages
         oldest = self.moments[0][1]
-        return max(0, min(end, oldest + self.messages) - max(first, oldest))
+        first, end = max(first, oldest), min(end, oldest + self.messages + count_messages(self.gaps))
+        return max(0, end - first - count_messages(clip(self.gaps, first, end)))
 
 
 def position_at(moments: Moments, second: int) -> int:
@@ -153,9 +159,14 @@ class Manifest:
     format: int = field(default=FORMAT)
 
     @property
+    def read_failures(self) -> list[LeftOut]:
+        """The entries of ``left_out`` that make the backup partial. A queue can have several."""
+        return [row for row in self.left_out if row.unavailable]
+
+    @property
     def unavailable(self) -> list[SourceKey]:
         """The queues whose messages are missing or incomplete because they could not be read."""
-        return [row.key for row in self.left_out if row.unavailable]
+        return list(dict.fromkeys(row.key for row in self.read_failures))
 
     @property
     def messages(self) -> int:
@@ -214,7 +225,8 @@ def _console(content: Mapping[str, Any] | None) -> ConsoleDatabase | None:
 def _queue(content: Mapping[str, Any]) -> SavedQueue:
     parts = tuple(_file(part) for part in content["parts"])
     moments = tuple((int(second), int(position)) for second, position in content.get("moments", ()))
-    return SavedQueue(**{**content, "parts": parts, "moments": moments})
+    gaps = tuple(Gap(*gap) for gap in content.get("gaps", ()))
+    return SavedQueue(**{**content, "parts": parts, "moments": moments, "gaps": gaps})
 
 
 def _file(content: Mapping[str, Any]) -> File:

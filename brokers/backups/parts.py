@@ -66,10 +66,10 @@ def part_path(queue: int, part: int) -> str:
 
 
 def put(store: Store, keys: Keys, backup: str, path: str, raw: bytes, digest: Digest | None = None) -> File:
-    """Compress, seal and store a file; its entry for the manifest."""
+    """Compress, seal and store a file, and read it back. Return its entry for the manifest."""
     packed = keys.seal(zstandard.ZstdCompressor(level=LEVEL).compress(raw), f"{backup}/{path}")
     store.write(backup, path, packed)
-    return File(
+    file = File(
         path=path,
         size=len(packed),
         raw=len(raw),
@@ -77,6 +77,8 @@ def put(store: Store, keys: Keys, backup: str, path: str, raw: bytes, digest: Di
         messages=digest.messages if digest else 0,
         digest=digest.for_manifest(keys) if digest else "",
     )
+    fetch(store, backup, file)
+    return file
 
 
 def put_blocks(store: Store, keys: Keys, backup: str, path: str, found: Sequence[MessageBlock]) -> File:

@@ -103,7 +103,7 @@ def recut(found: Iterator[MessageBlock], counts: Sequence[int]) -> Iterator[list
 
 def brought_up(found: Definitions) -> Definitions:
     """``found`` as definitions are now."""
-    if "vhost_limits" not in found:
+    if "vhost_limits" not in found or "parameters" in found:
         return found
     sections = {
         name: rows for name, rows in found.items() if name not in ("vhost_limits", "operator_policies")

@@ -109,6 +109,18 @@ class Store:
                 _("the backups in %(store)s can't be listed") % {"store": self.url}, error
             ) from error
 
+    def sizes(self, name: str) -> dict[str, int]:
+        """Return the size in bytes of each file of a backup, by its path within the backup."""
+        folder = self._folder(name)
+        try:
+            self._files.invalidate_cache(folder)
+            files = self._files.find(folder, detail=True)
+        except OSError as error:
+            raise trouble(
+                _("the backups in %(store)s can't be listed") % {"store": self.url}, error
+            ) from error
+        return {path.rpartition(f"/{name}/")[2]: info["size"] for path, info in files.items()}
+
     def delete(self, name: str) -> None:
         """Remove a backup: the manifest first, so that half a backup never looks like one."""
         try:

@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -23,9 +23,11 @@ from brokers.adapters.base import (
     NotFound,
     OutcomeUnknown,
     Queue,
+    Refused,
 )
-from brokers.adapters.content import STALE, Chunk, Content, SourceKey
+from brokers.adapters.content import FOREVER, STALE, Chunk, Content, SourceKey
 from brokers.adapters.entries import BlockReader, MessageBlock
+from brokers.adapters.gaps import Gap, clip, count_messages, describe_gaps, merge
 from brokers.adapters.shovels import lasting
 from brokers.backups import console_database
 from brokers.backups.cut import cut
@@ -55,11 +57,26 @@ RENEW: Final = 30.0
 READ_GRACE_S: Final = 30.0
 """How long unreadable queues are retried, after all other queues are saved, before the backup ends as partial."""
 RETRY_INTERVAL_S: Final = 1.0
-READ_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, NotFound)
+READ_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, NotFound, Refused)
 
 
 class _QueueUnreadable(Exception):
     """No replica of one queue can be read. Unlike an error of the store, this does not affect other queues."""
+
+
+@dataclass(slots=True)
+class _Part:
+    """The messages of one file, and the facts that are recorded together with it."""
+
+    blocks: list[MessageBlock] = field(default_factory=list)
+    left: list[int] = field(default_factory=list)
+    """The runs that remain to be read after this part."""
+    gone: int = 0
+    gaps: list[Gap] = field(default_factory=list)
+    converted: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.blocks or self.gone or self.gaps)
 
 
 class BackupWriter:
@@ -194,7 +211,7 @@ class BackupWriter:
         self, row: BackupQueue, pool: ThreadPoolExecutor, fetcher: ThreadPoolExecutor
     ) -> Iterator[int]:
         failure: _QueueUnreadable | None = None
-        pending: deque[tuple[Future[File], list[int], int, int]] = deque()
+        pending: deque[tuple[Future[File], _Part]] = deque()
         parts = self._parts(row, fetcher)
         number = len(row.parts)
         over = False
@@ -208,54 +225,54 @@ class BackupWriter:
                 if part is None:
                     over = True
                     break
-                blocks, left, gone = part
-                if not blocks and not gone:
+                if not part:
                     yield 0
                     continue
                 number += 1
                 path = part_path(row.number, number)
-                size = sum(block.bodies for block in blocks)
-                storing = pool.submit(put_blocks, self._store, self._keys, self._backup.name, path, blocks)
-                pending.append((storing, left, gone, size))
+                storing = pool.submit(
+                    put_blocks, self._store, self._keys, self._backup.name, path, part.blocks
+                )
+                pending.append((storing, part))
             if pending:
-                future, left, gone, size = pending.popleft()
-                file = future.result()
+                future, stored = pending.popleft()
+                file, size = future.result(), sum(block.bodies for block in stored.blocks)
                 row.parts.append(asdict(file))
-                row.runs, row.gone = _pack(left), row.gone + gone
+                row.runs, row.gone = _pack(stored.left), row.gone + stored.gone
+                row.gaps = merge([*_gaps(row), *stored.gaps])
+                row.converted += stored.converted
                 row.messages += file.messages
                 row.size += size
-                row.save(update_fields=["parts", "runs", "gone", "messages", "size"])
+                row.save(update_fields=["parts", "runs", "gone", "gaps", "converted", "messages", "size"])
                 yield size
         if failure is not None:
             raise failure
 
-    def _parts(
-        self, row: BackupQueue, fetcher: ThreadPoolExecutor
-    ) -> Iterator[tuple[list[MessageBlock], list[int], int]]:
-        """The queue's messages in parts: blocks, the positions left after them, how many were gone.
-
-        While one takes long there are empty ones.
-        """
+    def _parts(self, row: BackupQueue, fetcher: ThreadPoolExecutor) -> Iterator[_Part]:
+        """Yield the queue's messages in parts, and an empty part as a heartbeat while one takes long."""
         reader = BlockReader()
-        found: list[MessageBlock] = []
-        size = gone = 0
-        at_part = _unpack(row.runs)
-        told = time.monotonic()
+        part, size = _Part(), 0
+        left = _unpack(row.runs)
+        reported = time.monotonic()
         for chunk in self._chunks(row, fetcher):
-            if time.monotonic() - told > ALIVE:
-                yield [], at_part, 0
-                told = time.monotonic()
-            gone += chunk.gone
+            if time.monotonic() - reported > ALIVE:
+                yield _Part()
+                reported = time.monotonic()
+            part.gone += chunk.gone
+            part.gaps += chunk.gaps
+            part.converted += chunk.converted
             for block in reader.feed(chunk.data):
-                found.append(block)
+                part.blocks.append(block)
                 size += len(block.data)
                 if size >= PART_BYTES:
-                    at_part = _after(at_part, block.first + len(block.ends))
-                    yield found, at_part, gone
-                    found, size, gone = [], 0, 0
+                    end = block.first + len(block.ends)
+                    left = part.left = _after(left, end)
+                    later, part.gaps = clip(part.gaps, end, FOREVER), clip(part.gaps, 0, end)
+                    yield part
+                    part, size = _Part(gaps=later), 0
         reader.finish()
-        if found or gone:
-            yield found, [], gone
+        if part:
+            yield part
 
     def _chunks(self, row: BackupQueue, fetcher: ThreadPoolExecutor) -> Iterator[Chunk]:
         """All that is left of the queue; while one chunk is looked at, the next one is on its way."""
@@ -305,6 +322,11 @@ def finish(
     """All parts are stored: with a manifest that names them they are a backup."""
     queues = list(backup.queues.all())
     assert backup.cut is not None  # noqa: S101  made before anything was read
+    backup.left_out += [
+        unavailable_entry(queue.key, count_messages(gaps), describe_gaps(gaps))
+        for queue in queues
+        if (gaps := _gaps(queue))
+    ]
     manifest = Manifest(
         name=backup.name,
         cluster_id=backup.cluster_uid,
@@ -328,7 +350,13 @@ def finish(
     backup.save()
 
 
+def _gaps(row: BackupQueue) -> tuple[Gap, ...]:
+    return tuple(Gap(*gap) for gap in row.gaps)
+
+
 def _saved(row: BackupQueue, cut: int) -> SavedQueue:
+    # A stream holds everything that was read from it, whatever its statistics said.
+    is_history = bool(row.moments) and row.arguments.get("x-queue-type") != "stream"
     return SavedQueue(
         vhost=row.vhost,
         name=row.name,
@@ -341,7 +369,9 @@ def _saved(row: BackupQueue, cut: int) -> SavedQueue:
         delayed=row.delayed,
         moments=row.moments,
         # What came since it was counted how many the queue held may be there, too.
-        waiting=max(0, position_at(row.moments, cut - STALE) - row.held) if row.moments else 0,
+        waiting=max(0, position_at(row.moments, cut - STALE) - row.held) if is_history else 0,
+        gaps=_gaps(row),
+        converted=row.converted,
     )
 
 

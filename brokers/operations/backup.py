@@ -23,7 +23,7 @@ from brokers.backups.cut import sources
 from brokers.backups.errors import BackupError, StoreUnavailable
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import LeftOut, Manifest, read, unavailable_entry
-from brokers.backups.selection import BackupScope, words_of
+from brokers.backups.selection import BackupScope, Selection, words_of
 from brokers.backups.store import Store
 from brokers.backups.writer import BackupWriter, left_out
 from brokers.operations import counted
@@ -39,6 +39,7 @@ from brokers.operations.base import (
     Step,
     refuse,
 )
+from brokers.operations.conservation import conversion_notice
 from brokers.operations.parameters import KEYS, TEXTS, optional, takes
 from brokers.operations.placement import cannot, example, some
 from brokers.shared.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
@@ -172,12 +173,13 @@ class BackUp(LongKind):
             "bytes": backup.size,
             "stored": backup.stored,
             "gone": backup.gone,
+            "converted": sum(backup.queues.values_list("converted", flat=True)),
             "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
-            **partial_fields([LeftOut(**row).key for row in backup.unavailable]),
+            **partial_fields([LeftOut(**row) for row in backup.unavailable]),
         }
 
     def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
-        return partial_warnings(result.get("unavailable", ()))
+        return _read_back(result, params.get("queues"))
 
     def summary(self, result: Mapping[str, Any]) -> str:
         text = gettext("Saved: %(messages)s of %(queues)s, %(size)s, %(stored)s as stored.") % {
@@ -190,6 +192,8 @@ class BackUp(LongKind):
             text += " " + gettext("%s were settled and let go before they could be read.") % (
                 f"{result['gone']:,}"
             )
+        if result.get("converted"):
+            text += " " + _("Note: %s") % conversion_notice(result["converted"])
         return text
 
 
@@ -204,18 +208,47 @@ def owner_of_backup(row: models.Cluster, name: str) -> Resource:
     return CLUSTER if slug == row.slug else Resource(cluster=slug)
 
 
-def partial_fields(unavailable: Sequence[SourceKey]) -> dict[str, Any]:
-    """Return the result fields of an operation that creates or uses a backup without the ``unavailable`` queues."""
-    return {"partial": bool(unavailable), "unavailable": [list(key) for key in unavailable]}
-
-
-def partial_warnings(unavailable: Sequence[SourceKey]) -> Iterator[str]:
-    """Yield the warning that names the ``unavailable`` queues of a backup, if there are any."""
-    if unavailable:
-        yield gettext("Partial backup: the messages of %(queues)s are missing or incomplete (%(names)s).") % {
-            "queues": counted.queues(len(unavailable)),
-            "names": _format_queues(unavailable),
+def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]:
+    """Read a new backup from the store, and yield what it lacks. ``parts.put`` has compared the checksums."""
+    store = Store()
+    manifest = read(store, result["name"], Keys.load())
+    sizes = store.sizes(manifest.name)
+    for file in manifest.files:
+        if sizes.get(file.path) != file.size:
+            yield (
+                _("The file %s is missing from the store or has the wrong size. Create a new backup.")
+                % file.path
+            )
+    if manifest.messages != result["messages"]:
+        yield _("The stored manifest lists %(stored)s instead of %(saved)s.") % {
+            "stored": counted.messages(manifest.messages),
+            "saved": f"{result['messages']:,}",
         }
+    yield from partial_warnings(manifest.read_failures)
+    # A backup of the whole cluster omits some queues by design, and its plan lists them.
+    for row in manifest.left_out if selection else ():
+        if not row.unavailable:
+            yield _("The messages of %(queue)s were not saved. %(reason)s") % {
+                "queue": queue_name(row.vhost, row.name),
+                "reason": row.why,
+            }
+
+
+def partial_fields(unavailable: Sequence[LeftOut]) -> dict[str, Any]:
+    """Return the result fields of an operation that creates or uses a backup without the ``unavailable`` queues."""
+    keys = dict.fromkeys(row.key for row in unavailable)
+    return {"partial": bool(keys), "unavailable": [list(key) for key in keys]}
+
+
+def partial_warnings(unavailable: Sequence[LeftOut]) -> Iterator[str]:
+    """Yield a sentence that names the ``unavailable`` queues of a backup, and the reason for each of them."""
+    if keys := list(dict.fromkeys(row.key for row in unavailable)):
+        yield gettext("Partial backup: the messages of %(queues)s are missing or incomplete (%(names)s).") % {
+            "queues": counted.queues(len(keys)),
+            "names": _format_queues(keys),
+        }
+    for row in unavailable:
+        yield _("%(queue)s: %(text)s") % {"queue": queue_name(row.vhost, row.name), "text": row.why}
 
 
 def _format_queues(keys: Sequence[SourceKey]) -> str:
@@ -296,6 +329,12 @@ class AdoptBackups(Kind):
         for name in names:
             adopt(row, read(store, name, keys))
         return {"backups": names}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        rows = models.Backup.objects.filter(cluster__slug=params["cluster"], completed__isnull=False)
+        for name in params["backups"]:
+            if not rows.filter(name=name).exists():
+                yield _("The backup %s is not listed for this cluster.") % name
 
     def summary(self, result: Mapping[str, Any]) -> str:
         count = len(result["backups"])
@@ -391,11 +430,11 @@ class Recovery(LongKind):
             "queues": len(tracks),
             "messages": backup.messages,
             "bytes": backup.size,
-            **partial_fields([LeftOut(**row).key for row in backup.unavailable]),
+            **partial_fields([LeftOut(**row) for row in backup.unavailable]),
         }
 
     def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
-        return partial_warnings(result.get("unavailable", ()))
+        return _read_back(result, params.get("queues"))
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return gettext(

@@ -43,6 +43,8 @@ class Transfer:
     """True if later messages are sent while a rejected message waits for its retry, as a shovel does."""
     lacks_dead_letter_exchange: bool = False
     """True if the destination names a dead-letter exchange that exists only at the source."""
+    converted: int = 0
+    """Messages known to have lost AMQP 1.0 properties in RabbitMQ's conversion to AMQP 0-9-1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +106,27 @@ def preflight(transfer: Transfer) -> Iterator[Risk]:
     for check in (_priority_risk, _retry_risk):
         if text := check(transfer):
             yield Risk("reordering", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+    if transfer.converted:
+        yield Risk(
+            "alteration",
+            _("%(queue)s: %(text)s") % {"queue": name, "text": conversion_notice(transfer.converted)},
+        )
+
+
+def conversion_notice(messages: int) -> str:
+    return (
+        _(
+            "messages published with AMQP 1.0 are read over AMQP 0-9-1, which drops or changes properties such as "
+            "subject, group-id and typed IDs (detected: %s)."
+        )
+        % f"{messages:,}"
+    )
+
+
+def can_drop_on_arrival(transfer: Transfer) -> bool:
+    """Return True if the destination may confirm messages and still hold fewer, without any consumer."""
+    drops_head = transfer.behavior.settings.overflow is Overflow.DROP_HEAD and exceeded_limit(transfer)
+    return bool(drops_head or _ttl_risk(transfer) or _deduplication_risk(transfer))
 
 
 def reconcile(tally: Tally) -> Iterator[str]:

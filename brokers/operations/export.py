@@ -201,7 +201,8 @@ def taken_out(cluster: models.Cluster, who: Any, *, hashes: bool) -> Definitions
         said = _("All definitions, without the password hashes of the broker's users.")
         found["users"] = [{**row, "password_hash": ""} for row in found.get("users", ())]
         # Shovels and upstreams of RabbitMQ have addresses with passwords.
-        found["parameters"] = masked(found.get("parameters", []))
+        for section in found.keys() & {"parameters", "global_parameters"}:
+            found[section] = masked(found[section])
     now = timezone.now()
     models.Operation.objects.create(
         kind=Export.name,

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from brokers import models
-from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, Refused
+from brokers.adapters.base import Cluster, NotFound, Queue, Refused
 from brokers.adapters.content import Definitions
 from brokers.adapters.listing import ALL
 from brokers.adapters.rabbitmq.policies import FOREIGN, policy_of
@@ -355,17 +355,11 @@ class MoveVHost(Move):
         cursor = {"queues": len(job.params["names"]), **job.cursor}
         if "conflicts" not in cursor:
             given = definitions_of(cluster, passage.origin, passage.target, job.params["type"])
-            try:
-                cursor["conflicts"] = list(passage.target.content().import_definitions(given).conflicts)
-            except NotNow:
-                raise
-            except Refused as error:
-                # Without all of its definitions, the destination could route or dead-letter messages differently.
-                missing = _missing_definitions(passage, job.params)
-                raise Refused(
-                    _("No message was moved, because the import failed (%(error)s). Missing: %(missing)s.")
-                    % {"error": error, "missing": ", ".join(missing)}
-                ) from error
+            cursor["conflicts"] = passage.target.content().import_definitions(given).conflicts
+            # Without all of its definitions, the destination could route or dead-letter messages differently.
+            if cursor["conflicts"]:
+                text = _("No message was moved, because the destination rejected these definitions: %s")
+                raise Refused(text % "; ".join(cursor["conflicts"]))
             queues = find_queues(cluster, passage.origin, job.params["names"])
             cursor["most"] = sum(queue.messages or 0 for queue in queues)
             yield Step(dict(cursor), note=_("the definitions are there"))
@@ -389,10 +383,7 @@ class MoveVHost(Move):
 
     def summary(self, result: Mapping[str, Any]) -> str:
         moved = counted.queues(result["queues"] - len(result.get("failed") or ()))
-        text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
-        if result["conflicts"]:
-            text += " " + _("Not made there: %s.") % some(result["conflicts"])
-        return text
+        return _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
 
 
 def _policies(definitions: Definitions) -> Iterator[Policy]:

@@ -14,7 +14,7 @@ from brokers.backups.archive import runner
 from brokers.backups.deletion import expired
 from brokers.backups.store import Store
 from brokers.models import Archive, BackupSchedule
-from brokers.operations.base import WRITES_CLUSTER, Impossible, Kind, Plan, Report
+from brokers.operations.base import WRITES_CLUSTER, Impossible, Kind, Params, Plan, Report
 from brokers.operations.parameters import NUMBER, TEXT, TRUTH, optional, takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
@@ -60,8 +60,21 @@ class SetBackupSchedule(Kind):
         changed(row, params).save()
         return {name: value for name, value in params.items() if name != "cluster"}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        stored = BackupSchedule.objects.filter(cluster__slug=params["cluster"]).first()
+        # "due" is left out: the scheduler advances it as soon as it has started a backup.
+        return _unsaved(stored, {name: params.get(name) for name in ("enabled", *NUMBERS)})
+
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The schedule is set.") if result["enabled"] else _("No backup is made by itself now.")
+
+
+def _unsaved(stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each ``expected`` value, other than None, that the ``stored`` row does not have."""
+    for name, value in expected.items():
+        if value is not None and (actual := getattr(stored, name, None)) != value:
+            text = _("The stored value of %(name)s is %(actual)s instead of %(expected)s.")
+            yield text % {"name": name, "actual": actual, "expected": value}
 
 
 def schedule_of(row: models.Cluster) -> BackupSchedule:
@@ -189,6 +202,15 @@ class SetArchive(Kind):
             row, **{name: params[name] for name in ("store", "encrypted", "new", *ARCHIVE_NUMBERS)}
         )
         return {"enabled": True, "name": made.name}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        stored = Archive.objects.filter(cluster__slug=params["cluster"], enabled=True).first()
+        if params["enabled"]:
+            yield from _unsaved(
+                stored, {"name": result["name"], **{name: params[name] for name in ARCHIVE_NUMBERS}}
+            )
+        elif stored is not None:
+            yield _("The archive %s is still enabled.") % stored.name
 
     def summary(self, result: Mapping[str, Any]) -> str:
         if result["enabled"]:

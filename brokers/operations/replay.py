@@ -19,6 +19,7 @@ from brokers.adapters.base import (
     Queue,
     Refused,
 )
+from brokers.adapters.gaps import describe_gaps
 from brokers.adapters.histories import Caps, Histories, Sources
 from brokers.adapters.retained import Found, Replay, ReplayTarget, Selection
 from brokers.operations import counted
@@ -205,7 +206,7 @@ MAX_INSPECTED: Final = 100
 """Messages that a plan reads for their routing keys and properties."""
 NODE_GONE: Final = 10.0
 """Seconds out of reach after which a node's part is given to another."""
-COUNTS: Final = ("published", "unroutable", "gone")
+COUNTS: Final = ("published", "unroutable", "gone", "unreadable")
 
 
 class ReplayKind(QueueKind, MessageTransfer):
@@ -260,7 +261,7 @@ class ReplayKind(QueueKind, MessageTransfer):
             "count": found.count,
             "replay": params.get("replay") or secrets.token_hex(6),
         }
-        gaps = describe_search_gaps(found.search_gaps)
+        gaps = describe_search_gaps(found.search_gaps) + ((describe_gaps(found.gaps),) if found.gaps else ())
         if not found.count:
             no_match = _("Nothing matches that. The queue retains messages from position %s on.")
             raise Impossible(joined(" ", (no_match % f"{found.oldest:,}", *gaps)))
@@ -314,6 +315,13 @@ class ReplayKind(QueueKind, MessageTransfer):
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {name: cursor.get(name, 0) for name in COUNTS}
+
+    def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        if result["unreadable"]:
+            yield _(
+                "Not replayed, because RabbitMQ cannot deliver them over AMQP 0-9-1: %s. The History page shows "
+                "their offsets."
+            ) % counted.messages(result["unreadable"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
         text = _("%s replayed.") % counted.messages(result["published"])

@@ -5,18 +5,19 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, Queue, QueueKey
-from brokers.adapters.content import Content, Definitions, SourceKey
-from brokers.backups.difference import Difference, difference, listed
+from brokers.adapters.content import Definitions, SourceKey
 from brokers.backups.filling import At, RestoredQueue, fill
 from brokers.backups.keys import Keys
-from brokers.backups.manifest import Manifest, SavedQueue
+from brokers.backups.manifest import LeftOut, Manifest, SavedQueue
 from brokers.backups.reader import BackupReader, chosen
 from brokers.backups.renaming import MAX_BYTES, Renaming
+from brokers.backups.required_definitions import saved_arguments
 from brokers.backups.store import Store
 from brokers.operations import counted
 from brokers.operations.backup import (
@@ -28,13 +29,16 @@ from brokers.operations.backup import (
 from brokers.operations.base import (
     ADMINISTERS_CLUSTER,
     Job,
-    LongKind,
     Params,
     Plan,
     Step,
     refuse,
 )
+from brokers.operations.conservation import MessageTransfer, Tally, Transfer
 from brokers.operations.parameters import KEYS, NUMBER, TEXT, TRUTH, optional, takes
+from brokers.operations.restore_definitions import ACCESS_SECTIONS, RestoredDefinitions
+from brokers.operations.restore_messages import counts_before, tallies_of, transfers_of
+from brokers.operations.risks import ACCEPT_RISKS, risk_refusal
 from brokers.shared.authorization import CLUSTER, Access
 from brokers.shared.translatable import gettext, gettext_lazy, ngettext
 from brokers.templatetags.mq import size
@@ -42,59 +46,92 @@ from brokers.templatetags.mq import size
 STEP_BYTES: Final = 8 << 20
 STEP_SECONDS: Final = 1.0
 """What is committed is written down after either."""
-CONFLICTS: Final = 100
-"""Conflicts of definitions that a result names."""
-ACCESS: Final = frozenset({"users", "permissions", "topic_permissions"})
-"""The sections of definitions that say who is let in: an admin may have taken that back since the backup."""
 
 
-class Restore(LongKind):
-    """Puts a backup back. Parameters: backup (its name), definitions (whether all of them are restored),
-    queues (see ``selection.Selection``; [] for none), prefix (put before the queues' names), names (what gets
-    which other name: [kind, vhost, old, new] each, see ``renaming``); since and until, in seconds since the epoch,
-    for what is saved as a history (see ``SavedQueue.stretch``)."""
+class _Scope:
+    """The queues and the definitions that a restore with ``params`` takes from its backup."""
+
+    def __init__(self, cluster: Cluster, params: Params) -> None:
+        self.archive = BackupReader(Store(), params["backup"], Keys.load())
+        self.renaming = _renaming(params)
+        self.queues = chosen(self.archive.manifest, params.get("queues"))
+        self.saved = self.archive.definitions()
+        self.targets = [
+            RestoredQueue(
+                queue,
+                self.renaming.target(queue.key),
+                f"{self.archive.manifest.name}:{queue.vhost}/{queue.name}",
+                _stretch(queue, params),
+            )
+            for queue in self.queues
+        ]
+        self._content = cluster.content()
+        self._params = params
+
+    def definitions(self) -> RestoredDefinitions:
+        """Compare the definitions with the cluster's current ones."""
+        return RestoredDefinitions(self._content, self.saved, self.queues, self.renaming, self._params)
+
+    def unavailable(self) -> list[LeftOut]:
+        """Return the entries of the requested queues whose messages the backup lacks."""
+        keys = {queue.key for queue in self.queues}
+        restores_all = self._params.get("queues") is None
+        return [row for row in self.archive.manifest.read_failures if restores_all or row.key in keys]
+
+
+class Restore(MessageTransfer):
+    """Restores a backup.
+
+    Parameters: backup (its name); queues (see ``selection.Selection``; [] for none); definitions (whether missing
+    definitions are created: with selected queues only those that they need, unless all_definitions is set); prefix
+    (for the queues' names); names ([kind, vhost, old, new] each, see ``renaming``); since and until (Unix times,
+    for histories: see ``SavedQueue.stretch``); accept_risks.
+    """
 
     name: ClassVar[str] = "restore"
     title = gettext_lazy("Restore")
-    can_be_partial = True
     # Renaming diverts the saved messages, and restored bindings and policies divert future ones.
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,))
     parameters = takes(
         backup=TEXT,
         definitions=optional(TRUTH, True),
+        all_definitions=optional(TRUTH, False),
         queues=optional(KEYS),
         prefix=optional(TEXT, ""),
         since=optional(NUMBER),
         until=optional(NUMBER),
+        accept_risks=ACCEPT_RISKS,
     )
     done_to = "backup {backup}"
     irreversible = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
-        archive = BackupReader(Store(), params["backup"], Keys.load())
-        manifest = archive.manifest
-        queues = chosen(manifest, params.get("queues"))
-        renaming = _renaming(params)
-        definitions = archive.definitions()
-        content = cluster.content()
-        uid, present = content.definitions()
-        refusals = _refusals(queues, renaming, definitions, present, bool(params.get("definitions")))
+        scope = _Scope(cluster, params)
+        manifest, queues, renaming = scope.archive.manifest, scope.queues, scope.renaming
+        definitions = scope.definitions()
+        uid, present = definitions.cluster
+        refusals = _refusals(queues, renaming, scope.saved, present, bool(params.get("definitions")))
         refuse(next(chain(_not_there(queues, cluster, params), refusals), ""))
         there = {queue.key: queue for queue in cluster.snapshot().queues}
-        warnings = [*partial_warnings(manifest.unavailable), *_warnings(queues, renaming, there)]
+        warnings = [*partial_warnings(manifest.read_failures), *_warnings(queues, renaming, there)]
         if manifest.cluster_name != row.name or manifest.cluster_id != uid:
             warnings.append(
                 gettext("This backup was made of another cluster (%(name)s).")
                 % {"name": manifest.cluster_name}
             )
+        warnings += definitions.warnings()
         warnings += _what_is_missing(manifest)
         warnings += _what_is_repeated(queues, params)
         warnings.append(gettext("It can't be undone except by purging or deleting the queues."))
-        lines, lets_in = tuple(_lines(queues, renaming, params)), False
-        if params.get("definitions"):
-            found = difference(content.fitting(renaming.apply(definitions)), present)
-            lines = (*_compared(found), *lines)
-            lets_in = any(found.missing.get(section) for section in ACCESS)
+        lines = (*definitions.lines(), *_lines(queues, renaming, params))
+        if queues and of_rabbitmq(cluster):
+            lines += (
+                gettext(
+                    "The headers CC and BCC are removed, and so is a user_id other than the console's: RabbitMQ "
+                    "would copy or reject these messages."
+                ),
+            )
+        lets_in = any(definitions.absent.get(section) for section in ACCESS_SECTIONS)
         if lets_in and not row.allows(ADMINISTERS_CLUSTER):
             refuse(
                 gettext(
@@ -109,19 +146,22 @@ class Restore(LongKind):
         if params.get("lets_in"):
             yield ADMINISTERS_CLUSTER
 
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
+        scope = _Scope(cluster, params)
+        return transfers_of(cluster, scope.archive, scope.targets, scope.definitions().creatable)
+
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
-        archive = BackupReader(Store(), job.params["backup"], Keys.load())
-        content = cluster.content()
-        renaming = _renaming(job.params)
-        queues = chosen(archive.manifest, job.params.get("queues"))
-        stretches = [_stretch(queue, job.params) for queue in queues]
-        total = sum(queue.within(*stretch) for queue, stretch in zip(queues, stretches, strict=True))
+        scope, content = _Scope(cluster, job.params), cluster.content()
+        archive, queues = scope.archive, scope.queues
+        total = sum(target.saved.within(*target.stretch) for target in scope.targets)
         # What "run", "batch" and the order of queues lead to has to be the same in every go: by that the cluster
         # knows what it has taken already.
         cursor: dict[str, Any] = {
             "run": secrets.token_hex(16), "batch": job.batch(content.batch), "checked": 0, "definitions": None,
             "at": [0, 0, 0, 1], "written": 0, "refused": 0, **job.cursor,
         }  # fmt: skip
+        if job.unsure and cursor["definitions"] is not None and not content.is_write_idempotent:
+            cursor["may_have_duplicates"] = True
         files = [archive.manifest.definitions, *(part for queue in queues for part in queue.parts)]
         for file in files[cursor["checked"] :]:
             archive.check(file)
@@ -134,53 +174,76 @@ class Restore(LongKind):
                 0,
                 note % {"number": f"{cursor['checked']:,}", "count": f"{len(files):,}"},
             )
-        if cursor["definitions"] is None:
-            saved = archive.definitions()
-            if not job.params.get("lets_in"):  # nor whoever was deleted since the plan
-                saved = {section: rows for section, rows in saved.items() if section not in ACCESS}
-            whole = bool(job.params.get("definitions"))
-            cursor["definitions"] = _define(content, saved, queues, renaming, whole)
+        if "before" not in cursor:
+            row = models.Operation.objects.get(pk=job.pk).cluster
+            refuse(risk_refusal(self.assess_risks(row, cluster, job.params), job.params))
+            cursor["before"] = scope.definitions().before_import()
+            yield Step(dict(cursor), 0, total, 0, gettext("creating definitions"))
+        if "counts" not in cursor:
+            reasons = scope.definitions().create(grants_access=bool(job.params.get("lets_in")))
+            after = scope.definitions()
+            missing = after.missing(reasons)
+            cursor["definitions"] = {
+                "made": max(0, cursor["before"]["absent"] - len(missing)),
+                "missing": missing,
+            }
+            cursor["counts"] = counts_before(cluster, scope.targets, after.cluster[1], missing)
             yield Step(dict(cursor), 0, total, 0, gettext("the definitions are there"))
+        counts = cursor["counts"] = list(cursor["counts"])
+        # A target that could not be created stays in the list, because the cursor refers to positions in it.
         targets = [
-            RestoredQueue(
-                queue,
-                renaming.target(queue.key),
-                f"{archive.manifest.name}:{queue.vhost}/{queue.name}",
-                stretch,
-            )
-            for queue, stretch in zip(queues, stretches, strict=True)
+            replace(target, stretch=(0, 0)) if record["skipped"] else target
+            for target, record in zip(scope.targets, counts, strict=True)
         ]
         cost = done = 0
         since = time.monotonic()
         for filled in fill(content, archive, targets, cursor["run"], At(*cursor["at"]), cursor["batch"]):
-            after = filled.after
-            cursor["at"] = [after.target, after.part, after.group, after.serial]
+            at = filled.after
+            cursor["at"] = [at.target, at.part, at.group, at.serial]
+            record = counts[at.target]
+            counts[at.target] = {
+                **record,
+                "written": record["written"] + filled.written,
+                "refused": record["refused"] + filled.refused,
+            }
             cursor["written"] += filled.written
             cursor["refused"] += filled.refused
             cost += filled.written + filled.refused
             done += filled.bytes
             if job.rate or done >= STEP_BYTES or time.monotonic() - since >= STEP_SECONDS:
                 note = gettext("filling %(queue)s") % {"queue": filled.target.key[1]}
-                yield Step(dict(cursor), cursor["written"] + cursor["refused"], total, cost, note)
+                handled = cursor["written"] + cursor["refused"]
+                yield Step({**cursor, "counts": list(counts)}, handled, total, cost, note)
                 cost = done = 0
                 since = time.monotonic()
-        restores_all = job.params.get("queues") is None
-        restored = {queue.key for queue in queues}
-        incomplete = [key for key in archive.manifest.unavailable if restores_all or key in restored]
-        return {**self.so_far(cursor), **partial_fields(incomplete)}
+        return {**self.so_far(cursor), "counts": counts, **partial_fields(scope.unavailable())}
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        """Counts of messages, and what the definitions came to."""
-        definitions = cursor.get("definitions") or {}
+        """Return the message counts, and the definitions that were created, are missing, or exist and differ."""
+        before, definitions = cursor.get("before") or {}, cursor.get("definitions") or {}
         return {
             "written": cursor.get("written", 0),
             "refused": cursor.get("refused", 0),
             "made": definitions.get("made", 0),
-            "conflicts": definitions.get("conflicts", []),
+            "missing": definitions.get("missing", {}),
+            "incomplete": before.get("incomplete", []),
+            "conflicts": before.get("conflicts", []),
+            "may_have_duplicates": cursor.get("may_have_duplicates", False),
         }
 
-    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
-        return partial_warnings(result.get("unavailable", ()))
+    def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
+        scope = _Scope(cluster, params)
+        return tallies_of(cluster, scope.saved, scope.targets, result["counts"])
+
+    def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        scope = _Scope(cluster, params)
+        yield from partial_warnings(scope.unavailable())
+        yield from scope.definitions().problems(result)
+        if result["may_have_duplicates"]:
+            yield gettext(
+                "The restore was interrupted, so some messages may have been published twice. Duplicates have the "
+                "same x-restored-from header."
+            )
 
     def summary(self, result: Mapping[str, Any]) -> str:
         text = gettext("Brought back: %(written)s. Made: %(made)s.") % {
@@ -191,11 +254,12 @@ class Restore(LongKind):
             text += " " + gettext("%(count)s were refused by full queues.") % {
                 "count": f"{result['refused']:,}"
             }
+        if result.get("missing"):
+            text += " " + gettext("Could not be created: %s.") % counted.definitions(len(result["missing"]))
         if result["conflicts"]:
-            text += " " + gettext("%(count)s definitions are there and different: %(first)s") % {
-                "count": f"{len(result['conflicts']):,}",
-                "first": result["conflicts"][0],
-            }
+            text += " " + gettext("Already present with other values: %s.") % (
+                counted.definitions(len(result["conflicts"]))
+            )
         return text
 
 
@@ -205,18 +269,6 @@ def _stretch(queue: SavedQueue, params: Mapping[str, Any]) -> tuple[int, int]:
 
 def _renaming(params: Mapping[str, Any]) -> Renaming:
     return Renaming.parse(params.get("names") or (), params.get("prefix", ""))
-
-
-def _compared(found: Difference) -> Iterator[str]:
-    """What the definitions come to."""
-    if missing := listed(found.missing):
-        yield gettext("Definitions that are missing are made again: %s.") % missing
-    else:
-        yield gettext("No definition is missing.")
-    if different := listed(found.different):
-        yield gettext("These are there and differ from the backup; they stay as they are: %s.") % different
-    if new := listed(found.new):
-        yield gettext("These are not in the backup, and stay: %s.") % new
 
 
 def _lines(queues: Sequence[SavedQueue], renaming: Renaming, params: Mapping[str, Any]) -> Iterator[str]:
@@ -322,6 +374,7 @@ def _taken(
                     yield _is_there(section, new)
     there = {(row["vhost"], row["name"]): row for row in present.get("queues", ())}
     exchanges = {(row["vhost"], row["name"]): row for row in present.get("exchanges", ())}
+    declared = saved_arguments(saved, queues)
     for queue in queues:
         vhost, name, *_ = renaming.target(queue.key)
         if queue.delayed:
@@ -331,7 +384,7 @@ def _taken(
                     "Exchange %(name)r is there and does not delay messages; give it another name."
                 ) % {"name": name}
         elif (vhost, name) in there and (vhost, queue.name) != (queue.vhost, name):
-            arguments = renaming.arguments(queue.vhost, queue.arguments)
+            arguments = renaming.arguments(queue.vhost, declared[queue.vhost, queue.name])
             if there[vhost, name]["arguments"] != arguments:
                 yield _is_there("queues", name)
 
@@ -388,31 +441,3 @@ def _what_is_missing(manifest: Manifest) -> Iterator[str]:
             "The messages of %(count)s queues are not in this backup: %(first)s and others.",
             len(left_out),
         ) % {"count": f"{len(left_out):,}", "first": left_out[0].name}
-
-
-def _define(
-    content: Content, saved: Definitions, queues: Sequence[SavedQueue], renaming: Renaming, whole: bool
-) -> dict[str, Any]:
-    """Make what is missing: all definitions if that is asked for, and what is to be filled."""
-    made, conflicts = 0, []
-    if whole:
-        found = content.import_definitions(renaming.apply(saved))
-        made, conflicts = sum(found.made.values()), list(found.conflicts)
-    found = content.import_definitions(_needed(saved, queues, renaming))
-    return {"made": made + sum(found.made.values()), "conflicts": [*conflicts, *found.conflicts][:CONFLICTS]}
-
-
-def _needed(saved: Definitions, queues: Sequence[SavedQueue], renaming: Renaming) -> Definitions:
-    """What has to be there for messages to be put into it; of a delayed exchange, also where it leads to."""
-    delayed = {(queue.vhost, queue.name) for queue in queues if queue.delayed}
-    exchanges = [row for row in saved.get("exchanges", ()) if (row["vhost"], row["name"]) in delayed]
-    bindings = [row for row in saved.get("bindings", ()) if (row["vhost"], row["source"]) in delayed]
-    led = renaming.apply({"exchanges": exchanges, "bindings": bindings})
-    rows: list[dict[str, Any]] = []
-    for queue in queues:
-        if not queue.delayed:
-            vhost, name, *_ = renaming.target(queue.key)
-            arguments = renaming.arguments(queue.vhost, queue.arguments)
-            rows.append({"vhost": vhost, "name": name, "durable": True, "arguments": arguments})
-    vhosts = sorted({renaming.target(queue.key)[0] for queue in queues})
-    return {"vhosts": [{"name": vhost} for vhost in vhosts], "queues": rows, **led}

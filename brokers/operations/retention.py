@@ -16,7 +16,7 @@ from django.utils.functional import Promise
 
 from brokers import models
 from brokers.adapters.base import Cluster
-from brokers.operations.base import Kind, Plan, Report, refuse
+from brokers.operations.base import Kind, Params, Plan, Report, refuse
 from brokers.operations.parameters import NUMBER, optional
 from brokers.shared.authorization import ALL_CLUSTERS, Access
 from brokers.shared.translatable import gettext as _
@@ -143,6 +143,13 @@ class SetRetention(Kind):
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         keep({kind: timedelta(seconds=seconds) for kind, seconds in params.items()})
         return {"kept": dict(params)}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        stored = all_kept()
+        for kind, seconds in params.items():
+            if (expected := timedelta(seconds=int(seconds))) != stored[kind]:
+                text = _("The stored value of %(name)s is %(actual)s instead of %(expected)s.")
+                yield text % {"name": kind, "actual": _words(stored[kind]), "expected": _words(expected)}
 
 
 def shortened(before: Mapping[str, timedelta], after: Mapping[str, timedelta]) -> list[str]:

@@ -21,6 +21,7 @@ from brokers.backups.difference import difference, listed
 from brokers.backups.errors import BackupError
 from brokers.backups.filling import RestoredQueue, fill
 from brokers.backups.keys import Keys
+from brokers.backups.manifest import read
 from brokers.backups.parts import Digest
 from brokers.backups.reader import BackupReader, recut
 from brokers.backups.store import Store
@@ -99,7 +100,7 @@ class Verify(LongKind):
                 "The running cluster is not touched. It needs as much free disk as the backup has messages."
             ),
         )
-        return Plan(lines, tuple(partial_warnings(manifest.unavailable)), params=dict(params))
+        return Plan(lines, tuple(partial_warnings(manifest.read_failures)), params=dict(params))
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         rows = models.Backup.objects.filter(name=job.params["backup"])
@@ -117,8 +118,11 @@ class Verify(LongKind):
         """Half a proof is none."""
         return {}
 
-    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
-        return partial_warnings(result.get("unavailable", ()))
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterator[str]:
+        # The run has compared the content with a restored copy. A backup can be intact and still be partial.
+        if models.Backup.objects.filter(name=params["backup"], verified__isnull=True).exists():
+            yield gettext("The backup %s is not marked as verified.") % params["backup"]
+        yield from partial_warnings(read(Store(), params["backup"], Keys.load()).read_failures)
 
     def summary(self, result: Mapping[str, Any]) -> str:
         text = (
@@ -179,7 +183,7 @@ def _prove(name: str, *, whole: bool) -> Generator[Step, None, dict[str, Any]]:
         "messages": manifest.messages,
         "bytes": manifest.bytes,
         "definitions": sum(len(rows) for rows in definitions.values()) if whole else 0,
-        **partial_fields(manifest.unavailable),
+        **partial_fields(manifest.read_failures),
     }
 
 
@@ -188,7 +192,7 @@ def _prove_definitions(content: Content, definitions: Definitions, name: str) ->
     if found.conflicts:
         raise BackupError(
             gettext("the definitions of backup %(name)s can't all be made: %(why)s")
-            % {"name": name, "why": found.conflicts[0]}
+            % {"name": name, "why": "; ".join(found.conflicts)}
         )
     # It has a user guest of its own.
     saved = {section: rows for section, rows in definitions.items() if section != "users"}

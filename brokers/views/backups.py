@@ -129,6 +129,7 @@ class RestoreForm(forms.Form):
     """What is restored, and under which names."""
 
     definitions = forms.BooleanField(required=False, initial=True)
+    all_definitions = forms.BooleanField(required=False)
     what = forms.ChoiceField(choices=list(CHOICES.items()))
     queues = forms.TypedMultipleChoiceField(required=False, coerce=int)
     before = forms.CharField(required=False, max_length=100, strip=False)
@@ -148,6 +149,7 @@ class RestoreForm(forms.Form):
         return {
             "backup": backup.name,
             "definitions": data["definitions"],
+            "all_definitions": data["all_definitions"],
             "queues": chosen,
             "prefix": data["before"],
             "names": data["names"],

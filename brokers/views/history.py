@@ -12,6 +12,7 @@ from django.http.response import HttpResponseBase
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from brokers.adapters.gaps import describe_gaps
 from brokers.adapters.messages import Message
 from brokers.adapters.retained import OUTCOMES, History, MessageOutcome, NotKept
 from brokers.live.watcher import state_of
@@ -68,6 +69,7 @@ class QueueHistoryView(QueueView):
         return self.show(
             history=page,
             search_gaps=describe_search_gaps(page.search_gaps),
+            unreadable=describe_gaps(page.gaps),
             rows=[{**row, "fate": end(row)} for row in with_briefs(page.messages, self.key[1])],
             stretches=stretches,
             most=max((stretch.published for stretch in stretches), default=0),

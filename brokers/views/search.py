@@ -18,6 +18,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 
 from brokers.adapters.base import ClusterError, QueueKey
+from brokers.adapters.gaps import describe_gaps
 from brokers.adapters.listing import Query, finds
 from brokers.adapters.retained import MessageOutcome
 from brokers.adapters.topology import Exchange
@@ -267,6 +268,8 @@ class MessageSearchView(ClusterView):
                 at, before = at + 1, None
                 continue
             gaps[key].update(page.search_gaps)
+            if page.gaps:
+                troubles.append(f"{queue_name(*key)}: {describe_gaps(page.gaps)}")
             place = {"vhost": key[0], "name": key[1], "queue": queue_name(*key)}
             found = with_briefs(page.messages[::-1], key[1])
             rows += [{**row, **place, "fate": end(row)} for row in found]

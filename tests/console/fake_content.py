@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from brokers.adapters.base import QueueKey
 from brokers.adapters.content import (
+    Backlog,
     BatchPosition,
     Chunk,
     Content,
@@ -15,6 +17,7 @@ from brokers.adapters.content import (
     Opened,
     Runs,
     SourceKey,
+    identity,
 )
 from brokers.adapters.entries import MessageBlock
 from brokers.models import Operation
@@ -52,7 +55,16 @@ class FakeContent(Content):
 
     def import_definitions(self, definitions: Definitions) -> Imported:
         self.imported.append(definitions)
+        for section, rows in definitions.items():
+            known = {identity(section, row) for row in self.there.get(section, ())}
+            self.there[section] = [
+                *self.there.get(section, ()),
+                *(dict(row) for row in rows if identity(section, row) not in known),
+            ]
         return Imported({"queues": 1}, {}, [])
+
+    def backlog(self, queue: QueueKey) -> Backlog:
+        return Backlog(self.written.get(queue, 0), 0)
 
     def delayed(self) -> list[DelayedExchange]:
         return self.exchanges

@@ -190,7 +190,7 @@ def test_other_names_are_planned_refused_and_used(
     finished(Operation.objects.get(kind="restore"))
     assert content.written["/", "orders.copy"] == 10
     made = content.imported[0]
-    assert [row["name"] for row in made["queues"]] == ["orders.copy"]
+    assert [row["name"] for row in made["queues"]] == ["orders.copy", "hello", "invoices"]
     assert made["queues"][0]["arguments"] == {"x-dead-letter-exchange": "archive"}
     assert (made["bindings"][0]["source"], made["bindings"][0]["destination"]) == ("archive", "orders.copy")
 

@@ -65,8 +65,8 @@ def test_available_queues_are_saved(partial: Backup) -> None:
     assert (stored.partial, stored.unavailable, stored.messages) == (True, [ORDERS], 20)
     operation = Operation.objects.get()
     assert (operation.result["partial"], operation.result["unavailable"]) == (True, [list(ORDERS)])
-    assert operation.problems == [NOTICE]
-    assert operation.step.endswith(NOTICE)
+    assert operation.problems == [NOTICE, "orders: The queue had no reachable leader."]
+    assert NOTICE in operation.step
 
 
 def test_plan_warns_about_a_queue_without_a_leader(leaderless: Cluster) -> None:

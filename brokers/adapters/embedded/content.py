@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from brokers.adapters.base import ClusterError, NotNow
+from brokers.adapters.base import ClusterError, NotNow, Queue, QueueKey
 from brokers.adapters.content import (
     DELAYED,
+    Backlog,
     BatchPosition,
     Chunk,
     Content,
@@ -19,7 +20,9 @@ from brokers.adapters.content import (
     Runs,
     SourceKey,
 )
+from brokers.adapters.definition_items import Omission, Row, items_of
 from brokers.adapters.embedded.calls import Call, ControlCalls, named
+from brokers.adapters.embedded.definitions import omissions, supported_vhost
 from brokers.engine.control.definition_rows import SECTIONS
 
 READ_BYTES: Final = 4 << 20
@@ -46,10 +49,26 @@ class EmbeddedContent(ControlCalls, Content):
         found = self._call("definitions", {}, timeout=TIMEOUT)
         return found["cluster"], found["definitions"]
 
+    def fitting(self, definitions: Definitions) -> Definitions:
+        return {**definitions, "vhosts": [supported_vhost(row) for row in definitions.get("vhosts", ())]}
+
+    def unsupported(self, definitions: Definitions) -> Iterable[Omission]:
+        return [omission for item in items_of(definitions) for omission in omissions(*item)]
+
+    def exports(self, section: str, row: Row) -> bool:
+        return bool(row.get("durable", True)) and not (section == "queues" and row.get("auto_delete"))
+
+    def backlog(self, queue: QueueKey) -> Backlog:
+        row = Queue.from_row(self._call("queue", named(queue)))
+        if row.leader is not None:  # other nodes have only the leader's last report
+            row = Queue.from_row(self._call("queue", named(queue), node=row.leader))
+        return Backlog((row.messages if row.ready is None else row.ready) or 0, row.consumers)
+
     def import_definitions(self, definitions: Definitions) -> Imported:
+        definitions = self.fitting(definitions)
         made: dict[str, int] = {}
         kept: dict[str, int] = {}
-        conflicts: list[str] = []
+        rejected: list[Omission] = []
         order = {section: place for place, section in enumerate(SECTIONS)}
         for section in sorted(definitions, key=lambda section: order.get(section, len(order))):
             rows = definitions[section]
@@ -58,8 +77,11 @@ class EmbeddedContent(ControlCalls, Content):
                 found = self._call("import_definitions", {"definitions": part}, timeout=TIMEOUT)
                 made[section] = made.get(section, 0) + found["made"].get(section, 0)
                 kept[section] = kept.get(section, 0) + found["kept"].get(section, 0)
-                conflicts += found["conflicts"]
-        return Imported(made, kept, conflicts)
+                rejected += [
+                    Omission(section, rows[first + index], reason)
+                    for _section, index, reason in found.get("rejected", ())  # older nodes do not report it
+                ]
+        return Imported(made, kept, rejected)
 
     def delayed(self) -> list[DelayedExchange]:
         return [DelayedExchange(**row) for row in self._call("backup_delayed", {})["delayed"]]

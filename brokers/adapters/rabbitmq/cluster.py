@@ -45,6 +45,7 @@ from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.content import RabbitMQContent
 from brokers.adapters.rabbitmq.dead_letters import RabbitMQDeadLetters
+from brokers.adapters.rabbitmq.histories import PREFIX as HISTORY_PREFIX
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
@@ -69,6 +70,8 @@ from brokers.adapters.rabbitmq.rows import (
 )
 from brokers.adapters.rabbitmq.settings import BadSettings, RabbitSettings
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
+from brokers.adapters.rabbitmq.stream import Skips, Stream
+from brokers.adapters.rabbitmq.stream_index import STREAM_LISTENERS, open_index, stream_addresses
 from brokers.adapters.rabbitmq.survey import Surveys
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.retained import Retained
@@ -222,7 +225,7 @@ class RabbitMQCluster(Cluster):
         )
 
     def content(self) -> Content:
-        return RabbitMQContent(self._management, self._open, self._settings.user)
+        return RabbitMQContent(self._management, self._open, self._open_stream, self._settings.user)
 
     def clients(self) -> Clients:
         return RabbitMQClients(self._management)
@@ -240,7 +243,9 @@ class RabbitMQCluster(Cluster):
         return RabbitMQDeadLetters(self._management, self._open, self._settings.user, self._surveys)
 
     def retained(self) -> Retained:
-        return RabbitMQRetained(self._management, self._open, self._settings.user, self._replays)
+        return RabbitMQRetained(
+            self._management, self._open, self._open_stream, self._settings.user, self._replays
+        )
 
     def histories(self) -> Histories:
         return RabbitMQHistories(self._management)
@@ -249,6 +254,20 @@ class RabbitMQCluster(Cluster):
         """An AMQP connection to any node."""
         settings = self._settings
         return amqp_client.connect(self.amqp_addresses(), settings.user, settings.password, vhost)
+
+    def _open_stream(self, vhost: str, name: str) -> Stream:
+        """Open a stream, with an index if the stream protocol is reachable. Raises ``NotFound``."""
+        settings = self._settings
+        with understood():
+            listeners = self._management.get("overview", columns="listeners").get("listeners", [])
+            has_plugin = any(row["protocol"] in STREAM_LISTENERS for row in listeners)
+            urls = stream_addresses(self.amqp_addresses(), listeners)
+        if name.startswith(HISTORY_PREFIX):
+            skips = Skips.TRACKING
+        else:
+            skips = Skips.UNKNOWN if has_plugin else Skips.SINGLE_IS_TRACKING
+        index = open_index(urls, settings.user, settings.password, vhost, name)
+        return Stream(partial(self._open, vhost), name, index, skips)
 
     def amqp_addresses(self) -> tuple[str, ...]:
         if self._settings.amqp:

@@ -5,6 +5,7 @@ RabbitMQ can't be asked for a queue as it was at one moment. But streams can be 
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -13,10 +14,11 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.amqp_client import COPIES, AmqpClient, as_user
-from brokers.adapters.base import NotFound, NotNow, Queue, Refused, Replica
+from brokers.adapters.base import NotFound, NotNow, Queue, QueueKey, Refused, Replica
 from brokers.adapters.content import (
     FOREVER,
     STALE,
+    Backlog,
     BatchPosition,
     Chunk,
     Content,
@@ -29,12 +31,22 @@ from brokers.adapters.content import (
     SourceKey,
     identity,
 )
+from brokers.adapters.definition_items import (
+    CLUSTER_IDENTITY,
+    GLOBAL_PARAMETERS,
+    OPERATOR_POLICY,
+    VHOST_LIMITS,
+    Omission,
+    Row,
+    items_of,
+)
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.rabbitmq.definitions import for_rabbitmq, typed
+from brokers.adapters.gaps import Gap, merge
+from brokers.adapters.rabbitmq.definitions import PLUGINS, for_rabbitmq, omissions, typed
 from brokers.adapters.rabbitmq.histories import PREFIX, RabbitMQHistories, is_history
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.releases import version_of
-from brokers.adapters.rabbitmq.stream import Stream
+from brokers.adapters.rabbitmq.stream import Stream, offset_after
 from brokers.engine.control.definition_rows import SECTIONS
 from brokers.engine.core.model.death import annotate
 from brokers.engine.core.model.deduplication import TOLD_BY
@@ -55,6 +67,12 @@ ANY: Final = "any"
 EXACT: Final = ((60, 120), (600, 288), (3600, 24 * 31), (86_400, 3650))
 """How exactly it is told when messages came: to whole minutes, ten minutes, hours and days, for so many of each.
 Each that is asked for costs RabbitMQ a search."""
+IMPORT_ORDER: Final = (
+    *("vhosts", "users", "permissions", "exchanges", "topic_permissions", GLOBAL_PARAMETERS),
+    *("policies", "parameters", "queues", "bindings"),
+)
+_CREDENTIALS: Final = re.compile(r"[^\s\"/]+@")
+"""RabbitMQ quotes a URI that it rejects, including the password."""
 
 
 class RabbitMQContent(Content):
@@ -65,12 +83,22 @@ class RabbitMQContent(Content):
         500  # all of them are confirmed before there is word of any, which takes seconds where much goes on
     )
 
-    def __init__(self, management: Management, connect: Callable[[str], AmqpClient], user: str) -> None:
+    is_write_idempotent = False
+
+    def __init__(
+        self,
+        management: Management,
+        connect: Callable[[str], AmqpClient],
+        open_stream: Callable[[str, str], Stream],
+        user: str,
+    ) -> None:
         self._api = management
         self._connect = connect
+        self._open_stream = open_stream
         self._user = user
         self._keepers: dict[SourceKey, str] = {}
         self._ends: dict[SourceKey, int] = {}
+        self._unconvertible: dict[SourceKey, int] = {}
 
     @understood()
     def definitions(self) -> tuple[str, Definitions]:
@@ -80,6 +108,8 @@ class RabbitMQContent(Content):
         sections = {section: found.get(section, []) for section in SECTIONS}
         # Who names no type has a classic queue here, and would get a quorum queue elsewhere.
         sections["queues"] = [typed(row, "classic") for row in sections["queues"]]
+        if shared := [row for row in found.get(GLOBAL_PARAMETERS, ()) if row["name"] not in CLUSTER_IDENTITY]:
+            sections[GLOBAL_PARAMETERS] = shared
         return str(ids.get("internal_cluster_id", "")), sections
 
     def fitting(self, definitions: Definitions) -> Definitions:
@@ -87,17 +117,53 @@ class RabbitMQContent(Content):
         return for_rabbitmq(definitions, version_of(str(release)))
 
     @understood()
+    def unsupported(self, definitions: Definitions) -> Iterable[Omission]:
+        overview = self._api.get("overview", columns="rabbitmq_version,exchange_types")
+        release = version_of(str(overview.get("rabbitmq_version")))
+        types = {row["name"] for row in overview["exchange_types"]}
+        nodes = self._api.get("nodes", columns="applications")
+        running = {row["name"] for node in nodes for row in node.get("applications") or ()}
+        # Without statistics the plugins are unknown, and the import reports what RabbitMQ rejects.
+        plugins = running or set(PLUGINS.values())
+        return [item for row in items_of(definitions) for item in omissions(*row, release, types, plugins)]
+
+    @understood()
     def import_definitions(self, definitions: Definitions) -> Imported:
-        _, present = self.definitions()
-        made, kept, missing = {}, {}, {}
-        for section, rows in self.fitting(definitions).items():
+        fitted, present = self.fitting(definitions), self.definitions()[1]
+        absent = {}
+        for section in IMPORT_ORDER:
             known = {identity(section, row) for row in present.get(section, ())}
-            missing[section] = [row for row in rows if identity(section, row) not in known]
-            made[section] = len(missing[section])
-            kept[section] = len(rows) - made[section]
-        if any(missing.values()):
-            self._api.call("POST", "definitions", body=missing, timeout=TIMEOUT)
-        return Imported(made, kept, ())
+            absent[section] = [row for row in fitted.get(section, ()) if identity(section, row) not in known]
+        # A shovel declares the queues that it does not find, as classic queues, so it has to start last.
+        limits = [row for row in absent["parameters"] if row["component"] in (OPERATOR_POLICY, VHOST_LIMITS)]
+        links = [row for row in absent["parameters"] if row not in limits]
+        batches = [*{**absent, "parameters": limits}.items(), ("parameters", links)]
+        rejected = [item for section, rows in batches for item in self._create(section, rows)]
+        failed = Counter(item.section for item in rejected)
+        made = {section: len(rows) - failed[section] for section, rows in absent.items()}
+        kept = {section: len(fitted.get(section, ())) - len(rows) for section, rows in absent.items()}
+        return Imported(made, kept, rejected)
+
+    def _create(self, section: str, rows: Sequence[Row]) -> Iterator[Omission]:
+        """Import ``rows``, and yield the rejected ones. RabbitMQ stops at the first error, so they are bisected."""
+        if not rows:
+            return
+        try:
+            self._api.call("POST", "definitions", body={section: rows}, timeout=TIMEOUT)
+        except Refused as error:
+            if len(rows) == 1:
+                yield Omission(section, rows[0], _CREDENTIALS.sub("", " ".join(str(error).split())))
+                return
+            yield from self._create(section, rows[: len(rows) // 2])
+            yield from self._create(section, rows[len(rows) // 2 :])
+
+    @understood()
+    def backlog(self, queue: QueueKey) -> Backlog:
+        if self._api.get("queues", *queue, columns="type")["type"] == "stream":
+            with self._open_stream(*queue) as stream:  # RabbitMQ counts a stream only every few seconds
+                return Backlog(stream.end - stream.first, 0)
+        with closing(self._connect(queue[0])) as client:
+            return Backlog(*client.count(queue[1]))
 
     # -- reading ----------------------------------------------------------------------------------------
 
@@ -141,9 +207,10 @@ class RabbitMQContent(Content):
             if stream.end < end:
                 # Its copy there may be behind.
                 raise NotNow(_("the history ends at position %s now") % f"{stream.end:,}")
-            found, at = _blocks(stream, first, end)
-            gone = max(0, stream.first - first) if first else 0
-            return Chunk(found, done=at >= end, at=at, skip=0, gone=gone)
+            stream.unconvertible = self._unconvertible.get(queue, 0)
+            chunk = _read_chunk(stream, first, end)
+            self._unconvertible[queue] = stream.unconvertible
+            return chunk
 
     def moments(self, queue: SourceKey, cut: int) -> Moments:
         seconds = {cut, cut - STALE}
@@ -158,7 +225,7 @@ class RabbitMQContent(Content):
         vhost, name, *_delayed = queue
         if queue not in self._keepers:
             self._keepers[queue] = RabbitMQHistories(self._api).keeper((vhost, name))
-        return Stream(self._connect(vhost), self._keepers[queue])
+        return self._open_stream(vhost, self._keepers[queue])
 
     # -- writing ----------------------------------------------------------------------------------------
 
@@ -184,27 +251,32 @@ class RabbitMQContent(Content):
         return outcomes["confirmed"], outcomes["refused"]
 
 
-def _blocks(stream: Stream, first: int, end: int) -> tuple[bytes, int]:
-    """Messages from ``first`` on, as blocks, and the position after them. When they came the blocks don't tell."""
-    found: list[bytes] = []
+def _read_chunk(stream: Stream, first: int, end: int) -> Chunk:
+    """Read from offset ``first`` on, up to the limits of one chunk. The blocks carry no timestamps."""
+    blocks: list[bytes] = []
+    gaps: list[Gap] = []
     block = _Block(first)
-    at, size = first, 0
+    at, size, converted = first, 0, 0
     until = time.monotonic() + READ_FOR
-    with closing(stream.read(first, end)) as messages:
-        for one in messages:
-            if one.position != at or block.size >= BLOCK:
-                found.append(block.encoded())
-                block = _Block(one.position)
-            at = one.position + 1
-            size -= block.size
-            block.add(one.route, one.header, one.body)
-            size += block.size
+    with closing(stream.read(first, end)) as items:
+        for item in items:
+            if isinstance(item, Gap):
+                gaps.append(item)
+            else:
+                if item.position != block.end or block.size >= BLOCK:
+                    blocks.append(block.encoded())
+                    block = _Block(item.position)
+                size -= block.size
+                block.add(item.route, item.header, item.body)
+                size += block.size
+                converted += item.is_converted
+            at = offset_after(item)
             if size >= READ or time.monotonic() > until:
                 break
         else:
             at = end
-    found.append(block.encoded())
-    return b"".join(found), at
+    data, gone = b"".join((*blocks, block.encoded())), max(0, stream.first - first) if first else 0
+    return Chunk(data, at >= end, at, skip=0, gone=gone, gaps=merge(gaps), converted=converted)
 
 
 class _Block:
@@ -215,6 +287,11 @@ class _Block:
         self._first = first
         self._ends: list[int] = []
         self._parts: list[bytes] = []
+
+    @property
+    def end(self) -> int:
+        """The position that the next message must have."""
+        return self._first + len(self._ends)
 
     def add(self, route: bytes, header: bytes, body: bytes) -> None:
         """The next message."""

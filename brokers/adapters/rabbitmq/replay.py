@@ -14,7 +14,8 @@ from typing import Final, Literal
 
 from brokers.adapters.amqp_client import COPIES, AmqpClient, as_user
 from brokers.adapters.base import ClusterError, NotFound, NotNow, QueueKey, Refused
-from brokers.adapters.rabbitmq.stream import Stream, Written
+from brokers.adapters.gaps import Gap, count_messages
+from brokers.adapters.rabbitmq.stream import Stream, Written, offset_after
 from brokers.adapters.retained import Replay, ReplayTarget
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.amqp.table import encode_field
@@ -62,6 +63,7 @@ class Replaying:
         """All before it has been published, left out or refused."""
         self._gone = min(order.end, self._next) - order.first
         self._published = self._unroutable = 0
+        self._gaps: list[Gap] = []
         self._refused: list[Written] = []
         """What a full queue did not take, to be tried again."""
         try:
@@ -90,8 +92,9 @@ class Replaying:
                     time.sleep(PAUSE if self._refused else 0)
                 else:
                     some = self._some(max(1, min(AT_ONCE, rate // 4)) if rate else AT_ONCE)
-                    self._refused = self._publish(some)
-                    self._next = some[-1].position + 1 if some else self._order.end
+                    self._refused = self._publish([item for item in some if isinstance(item, Written)])
+                    self._gaps += [item for item in some if isinstance(item, Gap)]
+                    self._next = offset_after(some[-1]) if some else self._order.end
                     done += len(some)
         except ClusterError as error:
             self.close()
@@ -121,6 +124,8 @@ class Replaying:
             gone=self._gone,
             waiting=_("a queue is full and refuses messages") if self._refused else "",
             error="",
+            # A run that resumes at the cursor finds the later gaps again.
+            unreadable=count_messages(gap for gap in self._gaps if gap.end <= self._cursor),
         )
 
     def close(self) -> None:
@@ -128,12 +133,14 @@ class Replaying:
         self._client.close()
         self._stream.close()
 
-    def _some(self, most: int) -> list[Written]:
+    def _some(self, most: int) -> list[Written | Gap]:
         """What is read and published together; nothing: there is no more."""
-        found: list[Written] = []
+        found: list[Written | Gap] = []
         size = 0
         while len(found) < most and size < BYTES_AT_ONCE and (one := next(self._written, None)) is not None:
             found.append(one)
+            if isinstance(one, Gap):
+                break  # finding it may have been slow
             size += len(one.body)
         return found
 

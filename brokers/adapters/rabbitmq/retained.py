@@ -11,10 +11,11 @@ from typing import Final
 
 from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import NotFound, QueueKey, Refused
+from brokers.adapters.gaps import Gap, clip, count_messages, describe_gaps, merge
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.replay import Replaying, ReplayOptions
-from brokers.adapters.rabbitmq.stream import Stream, Written
+from brokers.adapters.rabbitmq.stream import Stream, Written, offset_after
 from brokers.adapters.retained import (
     UNTOLD,
     Found,
@@ -54,11 +55,13 @@ class RabbitMQRetained(Retained):
         self,
         management: Management,
         connect: Callable[[str], AmqpClient],
+        open_stream: Callable[[str, str], Stream],
         user: str,
         replays: dict[str, Replaying],
     ) -> None:
         self._api = management
         self._connect = connect
+        self._open_stream = open_stream
         self._user = user
         self._replays = replays
 
@@ -66,7 +69,7 @@ class RabbitMQRetained(Retained):
         """What keeps the messages of a queue. Raises ``NotKept`` where nothing does."""
         place = RabbitMQHistories(self._api).keeper(queue)
         try:
-            return Stream(self._connect(queue[0]), place)
+            return self._open_stream(queue[0], place)
         except NotFound as error:
             raise NotKept(
                 _("no history is kept of this queue: RabbitMQ lets go of a message once it is settled")
@@ -92,18 +95,29 @@ class RabbitMQRetained(Retained):
             if at is not None:
                 first = stream.since([int(at)])[0]
             if search and first is None:
-                start, end, found = _newest(stream, wanted, before, count, gaps)
+                start, end, items = _newest(stream, wanted, before, count, gaps)
             else:
                 start = min(max(stream.end - count if first is None else first, stream.first), stream.end)
                 end = stream.end if search else min(stream.end, start + count)
-                end, found = _scan(stream, wanted, range(start, end), count, gaps)
+                end, items = _scan(stream, wanted, range(start, end), count, gaps)
             counts = Counter(gap for position, gap in gaps.items() if start <= position < end)
-            rows = _rows(stream, found, LISTED)
-            return History(stream.first, stream.end, start, end, rows, search_gaps=dict(counts))
+            messages, unreadable = _partition(items)
+            rows = _rows(stream, messages, LISTED)
+            return History(
+                stream.first,
+                stream.end,
+                start,
+                end,
+                rows,
+                search_gaps=dict(counts),
+                gaps=clip(unreadable, start, end),
+            )
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         with self._open(queue) as stream:
-            found = list(stream.read(position, position + 1))
+            found, gaps = _partition(stream.read(position, position + 1))
+            if gaps:
+                raise Refused(describe_gaps(gaps))
             if not found or found[0].position != position:
                 raise NotFound(_("position %s is not kept (any more)") % f"{position:,}")
             return _rows(stream, found, max_bytes)[0]
@@ -140,11 +154,11 @@ class RabbitMQRetained(Retained):
                 end = min(end, stream.since([int(selection.until)])[0])
             end = max(first, end)
             if wanted.everything:
-                some = list(stream.read(first, min(end, first + max(preview, SIZED))))
-                size = sum(len(one.body) for one in some) * (end - first) // max(1, len(some))
-                return Found(
-                    first, end, stream.first, end - first, size, _rows(stream, some[:preview], LISTED)
-                )
+                some, gaps = _partition(stream.read(first, min(end, first + max(preview, SIZED))))
+                count = end - first - count_messages(gaps)
+                size = sum(len(one.body) for one in some) * count // max(1, len(some))
+                rows, converted = _rows(stream, some[:preview], LISTED), sum(one.is_converted for one in some)
+                return Found(first, end, stream.first, count, size, rows, gaps=gaps, converted=converted)
             if end - first > COUNTED:
                 raise Refused(
                     _(
@@ -153,16 +167,22 @@ class RabbitMQRetained(Retained):
                     )
                     % {"count": f"{end - first:,}", "most": f"{COUNTED:,}"}
                 )
-            count, size, shown = 0, 0, []
+            count, size, converted, shown, unreadable = 0, 0, 0, [], []
             gaps: Counter[str] = Counter()
-            for one in stream.read(first, end):
-                is_match, gap = wanted.examine(one.route, one.header, one.body)
+            for item in stream.read(first, end):
+                if isinstance(item, Gap):
+                    unreadable.append(item)
+                    continue
+                is_match, gap = wanted.examine(item.route, item.header, item.body)
                 if gap is not None:
                     gaps[gap] += 1
                 if is_match:
-                    count, size = count + 1, size + len(one.body)
-                    shown += [one] if count <= preview else []
-            return Found(first, end, stream.first, count, size, _rows(stream, shown, LISTED), dict(gaps))
+                    count, size, converted = count + 1, size + len(item.body), converted + item.is_converted
+                    shown += [item] if count <= preview else []
+            rows = _rows(stream, shown, LISTED)
+            return Found(
+                first, end, stream.first, count, size, rows, dict(gaps), merge(unreadable), converted
+            )
 
     # -- replay: there is no node that does it, so what names one is not looked at -----------------------
 
@@ -207,47 +227,60 @@ def _filter(selection: Selection) -> HistoryFilter:
         raise Refused(str(error)) from error
 
 
-def _scan(
-    stream: Stream, wanted: HistoryFilter, positions: range, count: int, gaps: dict[int, str]
-) -> tuple[int, list[Written]]:
-    """Return the position reached and the matching messages. Stop after ``count`` matches or ``LOOK_FOR``.
+def _partition(items: Iterable[Written | Gap]) -> tuple[list[Written], list[Gap]]:
+    items = list(items)
+    gaps = merge(item for item in items if isinstance(item, Gap))
+    return [item for item in items if isinstance(item, Written)], gaps
 
-    ``gaps`` receives the position and the ``SearchGap`` of each message that was not fully searched.
+
+def _scan(
+    stream: Stream, wanted: HistoryFilter, positions: range, count: int, search_gaps: dict[int, str]
+) -> tuple[int, list[Written | Gap]]:
+    """Return the position reached, the matches and the unreadable ranges, whose messages could match.
+
+    Stop after ``count`` matches or ``LOOK_FOR``. ``search_gaps`` receives the position and the ``SearchGap`` of
+    each message that was not fully searched.
     """
-    matches: list[Written] = []
-    deadline = time.monotonic() + LOOK_FOR
-    with closing(stream.read(positions.start, positions.stop)) as messages:
-        for message in messages:
-            is_match, gap = wanted.examine(message.route, message.header, message.body)
-            if is_match:
-                matches.append(message)
-            elif gap is not None:
-                gaps[message.position] = gap
-            if len(matches) >= count or time.monotonic() > deadline:
-                return message.position + 1, matches
-    return positions.stop, matches
+    items: list[Written | Gap] = []
+    matches, deadline = 0, time.monotonic() + LOOK_FOR
+    with closing(stream.read(positions.start, positions.stop)) as reading:
+        for item in reading:
+            if isinstance(item, Gap):
+                items.append(item)
+            else:
+                is_match, gap = wanted.examine(item.route, item.header, item.body)
+                if is_match:
+                    items.append(item)
+                    matches += 1
+                elif gap is not None:
+                    search_gaps[item.position] = gap
+            if matches >= count or time.monotonic() > deadline:
+                return offset_after(item), items
+    return positions.stop, items
 
 
 def _newest(
-    stream: Stream, wanted: HistoryFilter, before: int | None, count: int, gaps: dict[int, str]
-) -> tuple[int, int, list[Written]]:
-    """The last ``count`` ones that are meant, before a position; and from where to where was looked for them."""
+    stream: Stream, wanted: HistoryFilter, before: int | None, count: int, search_gaps: dict[int, str]
+) -> tuple[int, int, list[Written | Gap]]:
+    """Return the searched range, and in it the last ``count`` matches before ``before`` and the unreadable ranges."""
     end = first = stream.end if before is None else max(stream.first, min(before, stream.end))
-    found: list[Written] = []
+    matches: list[Written] = []
+    gaps: list[Gap] = []
     until = time.monotonic() + LOOK_FOR
     chunk = SEARCHED
-    while first > stream.first and len(found) < count and (first == end or time.monotonic() < until):
+    while first > stream.first and len(matches) < count and (first == end or time.monotonic() < until):
         start = max(stream.first, first - chunk)
-        reached, some = _scan(stream, wanted, range(start, first), chunk, gaps)
+        reached, items = _scan(stream, wanted, range(start, first), chunk, search_gaps)
         if reached < first:
             # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.
             chunk = max(1, min((reached - start) // 2, chunk // 8))
             continue
-        found, first = some + found, start
-    if len(found) > count:
-        found = found[-count:]
-        first = found[0].position
-    return first, end, found
+        older, skipped = _partition(items)
+        matches, gaps, first = older + matches, skipped + gaps, start
+    if len(matches) > count:
+        matches = matches[-count:]
+        first = matches[0].position
+    return first, end, [*matches, *gaps]
 
 
 def _rows(stream: Stream, messages: Iterable[Written], shown: int) -> list[Message]:

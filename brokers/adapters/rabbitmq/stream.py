@@ -2,23 +2,32 @@
 
 A stream tells a message's position (``x-stream-offset``) and not when it was written. But it can be read from any
 second on: so it is asked what came first after several seconds, and between which of them a message lies.
+
+AMQP 0-9-1 cannot deliver every message of a stream: RabbitMQ skips compressed sub-entry batches, and closes the
+connection at a message that it cannot convert. ``Stream.read`` reports both as a ``Gap``.
 """
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from enum import Enum, auto
 from itertools import pairwise
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
-from brokers.adapters.amqp_client import AmqpClient, DeliveredMessage
-from brokers.adapters.base import NotNow
-from brokers.engine.core.amqp.properties import decode_properties
+from brokers.adapters.amqp_client import TIMEOUT, AmqpClient, DeliveredMessage
+from brokers.adapters.base import ClusterUnavailable, NotNow
+from brokers.adapters.gaps import Gap
+from brokers.adapters.rabbitmq.stream_index import OffsetSpec, StreamIndex
+from brokers.engine.core.amqp.properties import BasicProperties, decode_properties
 from brokers.engine.core.amqp.routes import join_route
 from brokers.engine.core.amqp.table import Timestamp
 from brokers.engine.core.model.death import annotate
 from brokers.shared.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
 
 OFFSET: Final = "x-stream-offset"
 PREFETCH: Final = 1000
@@ -37,6 +46,28 @@ ROUGH: Final = 60
 """Seconds by which a time may be too early when that was not enough."""
 NEVER: Final = 1 << 32
 """A second after which nothing was written."""
+IDLE_S: Final = 0.1
+"""Time without a delivery after which the index is asked whether the remaining offsets can be delivered."""
+PROBE_TIMEOUT_S: Final = 2.0
+"""Time without a delivery after which a stream without an index is assumed to have nothing more to deliver."""
+MAX_UNCONVERTIBLE: Final = 200
+"""Messages that may crash a connection before reading stops. Each crash also writes a report to RabbitMQ's log."""
+CRASHES_AS_PROOF: Final = 2
+"""Connections that must fail at the same single message before it counts as unconvertible."""
+MAX_END_PROBES: Final = 64
+AMQP10_TYPE: Final = "amqp-1.0"
+AMQP10_HEADERS: Final = ("x-message-id", "x-correlation-id", "x-amqp-1.0-", "x-opt-")
+"""Prefixes of the headers that RabbitMQ derives from AMQP 1.0 sections (rabbitmq.com/docs/conversions)."""
+
+
+class Skips(Enum):
+    """The possible meaning of offsets that RabbitMQ skips, for a stream without an index."""
+
+    TRACKING = auto()
+    """Only AMQP clients write to the stream, so it has no compressed batches."""
+    SINGLE_IS_TRACKING = auto()
+    """The stream plugin is disabled. A single offset is a tracking snapshot; more date from when it was enabled."""
+    UNKNOWN = auto()
 
 
 class Written(NamedTuple):
@@ -46,6 +77,8 @@ class Written(NamedTuple):
     route: bytes
     header: bytes
     body: bytes
+    is_converted: bool = False
+    """True if the message shows that it was published with AMQP 1.0 sections that AMQP 0-9-1 cannot represent."""
 
 
 class _Span(NamedTuple):
@@ -77,17 +110,37 @@ class _Span(NamedTuple):
 
 
 class Stream:
-    """The stream ``name``, with all that was in it when it was opened: positions ``first`` to ``end`` - 1."""
+    """The stream ``name``, with all that was in it when it was opened: positions ``first`` to ``end`` - 1.
 
-    def __init__(self, client: AmqpClient, name: str) -> None:
-        self._client = client
+    It takes ownership of ``index``. Without one, ``skips`` decides which skipped offsets are reported as gaps.
+    """
+
+    def __init__(
+        self, connect: Callable[[], AmqpClient], name: str, index: StreamIndex | None, skips: Skips
+    ) -> None:
+        self._connect = connect
+        self._connection: AmqpClient | None = None
         self._name = name
+        self._index = index
+        self._skips = skips
+        self._is_last_deliverable = True
+        self.unconvertible = 0
+        """The number of messages that crashed a connection, which ``MAX_UNCONVERTIBLE`` limits."""
         try:
-            self.end = self._newest()
-            self.first = self._first_of(["first"])[0] if self.end else 0
+            if index is not None and not index.end:
+                # A replica that is still catching up looks empty too, so ask over AMQP 0-9-1 as well.
+                index.close()
+                index = self._index = None
+            self.first, self.end = self._bounds() if index is None else (index.first, index.end)
         except BaseException:
-            client.close()
+            self.close()
             raise
+
+    @property
+    def _client(self) -> AmqpClient:
+        if self._connection is None or self._connection.closed:
+            self._connection = self._connect()
+        return self._connection
 
     def __enter__(self) -> Self:
         return self
@@ -102,35 +155,109 @@ class Stream:
         self._client.beat()
 
     def close(self) -> None:
-        """Leave the connection."""
-        self._client.close()
+        """Close the connections."""
+        for connection in (self._connection, self._index):
+            if connection is not None:
+                connection.close()
 
-    def read(self, first: int, end: int) -> Generator[Written]:
-        """Messages from ``first`` on, up to ``end``; what is not kept any more is left out."""
-        first, end = max(first, self.first), min(end, self.end)
-        if first >= end:
-            return
-        tags = self._client.consume_from(self._name, [first], min(PREFETCH, end - first))
-        taken = 0
+    def read(self, first: int, end: int) -> Generator[Written | Gap]:
+        """Yield the messages and the unreadable ranges at the offsets ``first`` to ``end`` - 1, in order.
+
+        All other offsets are tracking entries, or were removed by retention.
+        """
+        at, end = max(first, self.first), min(end, self.end)
+        suspect_end, crashes = at, 0
+        while at < end:
+            if self.unconvertible >= MAX_UNCONVERTIBLE:
+                yield Gap(at, end, "abandoned")
+                return
+            # A crash also loses the deliveries before the culprit, so that window is read one message at a time.
+            is_suspect = at < suspect_end
+            stop = min(end, suspect_end) if is_suspect else end
+            client = self._client  # outside of the try block: a broker that is down is not a bad message
+            try:
+                for item in self._consume(client, at, stop, 1 if is_suspect else min(PREFETCH, end - at)):
+                    at, crashes = offset_after(item), 0
+                    yield item
+                at = stop
+            except ClusterUnavailable:
+                if not client.closed:  # the index failed
+                    raise
+                self._client.count(self._name)  # raises unless the stream is available
+                crashes += is_suspect
+                if not is_suspect:
+                    suspect_end = at + PREFETCH
+            if crashes >= CRASHES_AS_PROOF:
+                culprit = self._next_deliverable(at, end)
+                yield from self._gaps(at, culprit)
+                if culprit < end:
+                    self.unconvertible += 1
+                    yield Gap(culprit, culprit + 1, "unconvertible")
+                at, suspect_end, crashes = culprit + 1, 0, 0
+
+    def _consume(self, client: AmqpClient, at: int, end: int, prefetch: int) -> Generator[Written | Gap]:
+        tags = client.consume_from(self._name, [at], prefetch)
+        unacked = 0
         try:
-            while True:
-                message = self._next()
-                position = _position(message)
-                if position < end:
-                    yield Written(
-                        position,
-                        join_route(message.exchange, message.routing_key),
-                        annotate(message.header, {}, frozenset((OFFSET,))),
-                        message.body,
-                    )
-                if position >= end - 1:
+            while at < end:
+                message = self._next_before(client, at, end)
+                properties = decode_properties(message.header) if message else BasicProperties()
+                position = min(_offset_in(properties), end) if message else end
+                yield from self._gaps(at, position)
+                if message is None or position == end:
                     return
-                taken += 1
-                if taken % (PREFETCH // 2) == 0:
-                    self._client.ack_all()
+                yield Written(
+                    position,
+                    join_route(message.exchange, message.routing_key),
+                    annotate(message.header, {}, frozenset((OFFSET,))),
+                    message.body,
+                    _is_converted(properties),
+                )
+                at, unacked = position + 1, unacked + 1
+                if at < end and unacked >= min(prefetch, PREFETCH // 2):
+                    client.ack_all()
+                    unacked = 0
         finally:
-            if not self._client.closed:
-                self._client.cancel(tags)
+            self._cancel(client, tags)
+
+    @staticmethod
+    def _cancel(client: AmqpClient, tags: Sequence[str]) -> None:
+        try:
+            if not client.closed:
+                client.cancel(tags)
+        except ClusterUnavailable as error:
+            # A prefetched message beyond the requested range can crash the connection. The next read reconnects.
+            logger.debug("the connection ended while a stream consumer was cancelled: %s", error)
+
+    def _next_before(self, client: AmqpClient, at: int, end: int) -> DeliveredMessage | None:
+        """Return the next delivery, or None if RabbitMQ skips all offsets from ``at`` to ``end`` - 1."""
+        if (message := client.next(IDLE_S)) is not None:
+            return message
+        if self._next_deliverable(at, end) == end:
+            return None
+        if self._index is not None or self._skips is Skips.TRACKING:
+            return self._next(client)
+        if (message := client.next(PROBE_TIMEOUT_S)) is None:
+            client.count(self._name)  # raises if the broker is unresponsive rather than finished
+            return client.next(IDLE_S)
+        return message
+
+    def _next_deliverable(self, at: int, end: int) -> int:
+        """Return the first offset from ``at`` on that AMQP 0-9-1 may deliver, or ``end``."""
+        if self._index is None:
+            return at
+        return next((item.first for item in self._index.between(at, end) if not item.is_compressed), end)
+
+    def _gaps(self, first: int, end: int) -> Iterator[Gap]:
+        """Yield the ranges of messages among the offsets ``first`` to ``end`` - 1, which RabbitMQ skipped."""
+        if self._index is not None:
+            for item in self._index.between(first, end):
+                yield Gap(item.first, item.end, "compressed" if item.is_compressed else "unconvertible")
+        elif self._may_be_messages(end - first):
+            yield Gap(first, end, "unverified")
+
+    def _may_be_messages(self, skipped: int) -> bool:
+        return self._skips is not Skips.TRACKING and skipped > (self._skips is Skips.SINGLE_IS_TRACKING)
 
     def since(self, seconds: Sequence[int]) -> list[int]:
         """For each of these times the first position that was written then or later; ``end`` where none was."""
@@ -176,51 +303,129 @@ class Stream:
             cuts = [span.cuts(parts) for span in spans]
         return {one: span.low for span in spans if span.seconds <= ROUGH for one in span.positions}
 
-    def _newest(self) -> int:
-        """The position after the last message; 0 for an empty stream.
-
-        What RabbitMQ counts in a stream is some seconds old, so the last ones are fetched.
-        """
+    def _bounds(self) -> tuple[int, int]:
+        """Return ``first`` and ``end`` as far as AMQP 0-9-1 reveals them."""
+        # RabbitMQ's count is the distance between the first and the last offset, some seconds ago.
         counted = self._client.count(self._name)[0]
-        tags = self._client.consume_from(self._name, ["last"], PREFETCH)
-        message = self._next() if counted else self._client.next(YOUNG)
+        try:
+            end = self._newest(counted)
+        except ClusterUnavailable:
+            self._is_last_deliverable = False
+            end = self._search_end(counted)
+        if not end and not counted:
+            return 0, 0
+        first = self._probe("first", on_crash=0) or 0
+        if not end or self._may_be_messages(counted - (end - first)):
+            # The stream begins or ends with offsets that are not delivered.
+            return (end - counted, end) if end >= counted else (first, first + counted)
+        return first, end
+
+    def _newest(self, counted: int) -> int:
+        """Return the offset after the last chunk's last delivery, or 0 if that chunk delivers nothing."""
+        client = self._client
+        tags = client.consume_from(self._name, ["last"], PREFETCH)
+        if counted and self._skips is Skips.TRACKING:
+            message: DeliveredMessage | None = self._next(client)
+        else:
+            message = client.next(PROBE_TIMEOUT_S if counted else YOUNG)
         end = 0 if message is None else _position(message) + 1
         while True:
-            self._client.count(self._name)  # all that was sent before this answer has come
-            if not (came := len(self._client.waiting)):
+            client.count(self._name)  # all that was sent before this answer has come
+            if not (came := len(client.waiting)):
                 break
-            end = _position(list(self._client.waiting)[-1]) + 1
-            self._client.drop()
+            end = _position(list(client.waiting)[-1]) + 1
+            client.drop()
             if came < PREFETCH // 2:
                 break
-        self._client.cancel(tags)
+        client.cancel(tags)
+        self._is_last_deliverable = end > 0
         return end
 
-    def _first_of(self, offsets: Sequence[object]) -> list[int]:
-        """The position of what comes first from each of ``offsets`` on; ``end`` where nothing does.
+    def _search_end(self, low: int) -> int:
+        """Find the end, which is at least ``low``, of a stream whose last chunk crashes the connection."""
+        step, high = 1, None
+        for _attempt in range(MAX_END_PROBES):
+            offset = low + step - 1 if high is None else (low + high) // 2
+            position = self._probe(offset, on_crash=offset)
+            if position is None:
+                high = offset
+            else:
+                low, step = position + 1, 2 * step
+            if high is not None and low >= high:
+                break
+        return low
 
-        The last message comes in any case. RabbitMQ sends what it has to all consumers at once, so whoever got
-        nothing by the next answer gets nothing.
+    def _probe(self, start: OffsetSpec, on_crash: int) -> int | None:
+        """Return the offset of the first delivery from ``start`` on, or None if there is none."""
+        client = self._client
+        try:
+            tags = client.consume_from(self._name, [start], 1)
+            message = client.next(
+                TIMEOUT if start == "first" and self._is_last_deliverable else PROBE_TIMEOUT_S
+            )
+        except ClusterUnavailable:
+            self._client.count(self._name)  # raises unless the stream is available
+            return on_crash
+        self._cancel(client, tags)
+        return None if message is None else _position(message)
+
+    def _first_of(self, starts: Sequence[Timestamp]) -> list[int]:
+        """Return the first offset from each of ``starts`` on, or ``end`` where there is none."""
+        if self._index is not None:
+            return [self._index.first_from(start) for start in starts]
+        if self._is_last_deliverable:
+            try:
+                return self._first_deliveries(starts)
+            except ClusterUnavailable:
+                self._client.count(self._name)  # raises unless the stream is available
+        offsets, offset = {}, self.first
+        for start in sorted(starts):
+            if offset < self.end:
+                # A crash does not reveal the offset, so the nearest known earlier one is used.
+                position = self._probe(start, on_crash=offset)
+                offset = self.end if position is None else position
+            offsets[start] = offset
+        return [offsets[start] for start in starts]
+
+    def _first_deliveries(self, starts: Sequence[Timestamp]) -> list[int]:
+        """Implement ``_first_of`` with one consumer per start, and one for the last chunk.
+
+        RabbitMQ serves all consumers at once, so one that has received nothing after the last chunk has arrived
+        will receive nothing.
         """
-        tags = self._client.consume_from(self._name, [*offsets, "last"], 1)
-        found: dict[str, int] = {}
-        while tags[-1] not in found:
-            message = self._next()
-            found.setdefault(message.consumer, _position(message))
-        self._client.count(self._name)
-        for message in self._client.waiting:
-            found.setdefault(message.consumer, _position(message))
-        self._client.cancel(tags)
-        return [found.get(tag, self.end) for tag in tags[:-1]]
+        client = self._client
+        tags = client.consume_from(self._name, [*starts, "last"], 1)
+        offsets: dict[str, int] = {}
+        while tags[-1] not in offsets:
+            message = self._next(client)
+            offsets.setdefault(message.consumer, _position(message))
+        client.count(self._name)
+        for message in client.waiting:
+            offsets.setdefault(message.consumer, _position(message))
+        self._cancel(client, tags)
+        return [offsets.get(tag, self.end) for tag in tags[:-1]]
 
-    def _next(self) -> DeliveredMessage:
-        message = self._client.next()
+    def _next(self, client: AmqpClient) -> DeliveredMessage:
+        message = client.next()
         if message is None:
             raise NotNow(_("RabbitMQ has messages in the stream %s and does not send them now") % self._name)
         return message
 
 
+def offset_after(item: Written | Gap) -> int:
+    return item.end if isinstance(item, Gap) else item.position + 1
+
+
 def _position(message: DeliveredMessage) -> int:
-    headers = decode_properties(message.header).headers or {}
-    position = headers.get(OFFSET)
-    return position if isinstance(position, int) else 0
+    return _offset_in(decode_properties(message.header))
+
+
+def _offset_in(properties: BasicProperties) -> int:
+    offset = (properties.headers or {}).get(OFFSET)
+    return offset if isinstance(offset, int) else 0
+
+
+def _is_converted(properties: BasicProperties) -> bool:
+    return properties.type == AMQP10_TYPE or any(
+        name.startswith(AMQP10_HEADERS) for name in properties.headers or ()
+    )

@@ -150,7 +150,8 @@ method               params                                     result
 ==================== ========================================== ==========================================
 definitions          {}                                         {"cluster", "definitions": by section}
 import_definitions   {"definitions"}                            {"made", "kept": counts by section,
-                                                                "conflicts": [texts]}
+                                                                "conflicts": [texts], "rejected":
+                                                                [[section, index, reason]]}
 backup_delayed       {}                                         {"delayed": [{"vhost", "name", "group",
                                                                 "leader", "replicas"}]}
 backup_open          {"queues"}; at a node with replicas        {"queues": [{"group", "runs", "next",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
@@ -29,7 +30,13 @@ def identity(section: str, row: Mapping[str, Any]) -> tuple[str, ...]:
     """What tells one definition from the others of its section."""
     names = ["vhost", "user", "exchange", "component", "name"]
     if section == "bindings":
-        names = ["vhost", "source", "destination_type", "destination", "routing_key", "arguments"]
+        names = ["vhost", "source", "destination_type", "destination"]
+        # Brokers fill in omitted fields and reorder arguments.
+        key, arguments = (
+            row.get("routing_key") or "",
+            json.dumps(row.get("arguments") or {}, sort_keys=True, default=repr),
+        )
+        return (*(repr(row.get(name)) for name in names), repr(key), arguments)
     return tuple(repr(row.get(name)) for name in names)
 
 

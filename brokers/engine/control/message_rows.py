@@ -152,3 +152,5 @@ class Replay:
     gone: int
     waiting: str
     error: str
+    unreadable: int = 0
+    """Messages that RabbitMQ could not deliver over AMQP 0-9-1. They may or may not match the selection."""

@@ -63,17 +63,18 @@ async def import_definitions(
 ) -> dict[str, Any]:
     """Make what is not there yet; what is there stays as it is.
 
-    Gives ``made`` and ``kept``, counts by section, and ``conflicts``: what is there and different, or can't be.
+    Gives ``made`` and ``kept``, counts by section, and for each item that could not be created an entry in
+    ``conflicts`` (a text) and in ``rejected`` (its section, its index and the reason).
     """
     made: Counter[str] = Counter()
     kept: Counter[str] = Counter()
-    conflicts: list[str] = []
+    rejected: list[tuple[str, int, str]] = []
     for section in SECTIONS:
         given = definitions.get(section, [])
         if not isinstance(given, list) or not all(isinstance(row, dict) for row in given):
             raise bad_params(f"definitions: {section!r} must be a list of objects")
         known = {identity(section, row) for row in export(state)[section]}
-        for row in given:
+        for index, row in enumerate(given):
             if identity(section, row) in known:
                 kept[section] += 1
                 continue
@@ -82,10 +83,11 @@ async def import_definitions(
             except ControlError as error:
                 if error.code not in (protocol.CONFLICT, protocol.NOT_FOUND, protocol.BAD_PARAMS):
                     raise
-                conflicts.append(f"{section}: {error.text}")
+                rejected.append((section, index, error.text))
             else:
                 made[section] += 1
-    return {"made": made, "kept": kept, "conflicts": conflicts}
+    conflicts = [f"{section}: {reason}" for section, _index, reason in rejected]
+    return {"made": made, "kept": kept, "conflicts": conflicts, "rejected": rejected}
 
 
 def _call(section: str, row: Row) -> tuple[str, Row]:

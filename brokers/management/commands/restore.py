@@ -9,7 +9,15 @@ from django.core.management.base import CommandError
 
 from brokers.backups.renaming import full
 from brokers.backups.selection import selected
-from brokers.management.common import ClusterCommand, add_queues, do, finish, moment, store_location
+from brokers.management.common import (
+    ClusterCommand,
+    add_queues,
+    add_risk_argument,
+    do,
+    finish,
+    moment,
+    store_location,
+)
 from brokers.models import Cluster
 from brokers.operations.backup import Recovery
 from brokers.operations.restore import Restore
@@ -33,7 +41,13 @@ class Command(ClusterCommand):
             "--no-definitions", action="store_true", help="restore only queues and their messages"
         )
         parser.add_argument("--no-messages", action="store_true", help="restore only definitions")
+        parser.add_argument(
+            "--all-definitions",
+            action="store_true",
+            help="with --queue or --delayed: also restore the definitions that these do not need",
+        )
         add_queues(parser)
+        add_risk_argument(parser)
         parser.add_argument(
             "--since",
             type=moment,
@@ -73,6 +87,7 @@ class Command(ClusterCommand):
         params = {
             "backup": options["name"],
             "definitions": not options["no_definitions"],
+            "all_definitions": options["all_definitions"],
             "queues": [] if options["no_messages"] else queues,
             "prefix": options["prefix"],
             "names": [full(words) for words in options["rename"]],

@@ -1,0 +1,180 @@
+"""The messages of a restore, described for the shared preflight check and reconciliation."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from brokers.adapters.base import Cluster, NotFound, Queue, QueueKey, Refused
+from brokers.adapters.content import FOREVER, SourceKey
+from brokers.adapters.definition_items import Definitions, label_of, policies_in
+from brokers.adapters.entries import priorities_in
+from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of, merged_definition
+from brokers.backups.filling import RestoredQueue
+from brokers.backups.parts import clipped
+from brokers.backups.reader import BackupReader
+from brokers.backups.required_definitions import queue_of, saved_arguments
+from brokers.operations.conservation import Tally, Transfer, can_drop_on_arrival, preflight
+from brokers.shared.naming import queue_name
+
+MAX_SCANNED_BYTES: Final = 128 << 20
+"""Unpacked bytes that one plan reads to find the priorities of messages. Beyond that they count as unknown."""
+_ISOLATED: Final = "\0"
+"""A prefix that no real virtual host has, so that none of the cluster's policies applies."""
+
+
+def transfers_of(
+    cluster: Cluster, archive: BackupReader, targets: Sequence[RestoredQueue], created: Definitions
+) -> Iterator[Transfer]:
+    """Describe the messages of ``targets``, given that the definitions ``created`` are imported first."""
+    existing = {queue.key: queue for queue in cluster.snapshot().queues}
+    queues = {**{queue.key: queue for queue in map(queue_of, created.get("queues", ()))}, **existing}
+    targets = [target for target in targets if target.key in queues]
+    policies = policies_in(created)
+    behaviors = cluster.topology().behaviors(list(queues.values()), policies)
+    sources = _source_behaviors(cluster, archive.definitions(), targets)
+    budget = MAX_SCANNED_BYTES
+    for target in targets:
+        saved, key = target.saved, (target.key[0], target.key[1])
+        queue, behavior, source = queues[key], behaviors[key], sources[saved.vhost, saved.name]
+        if key in existing and behavior.is_bounded:
+            queue = _with_current_count(cluster, queue)
+        priorities = None
+        if behavior.priorities not in (source.priorities, Priorities()):
+            budget -= sum(part.raw for part in saved.parts)
+            priorities = _priorities(archive, target) if budget >= 0 else None
+        # The size of a part of the messages is unknown, and the size of all is its upper bound.
+        messages = saved.within(*target.stretch)
+        yield Transfer(queue, behavior, messages, saved.bytes, source, priorities, converted=saved.converted)
+    if policies:
+        yield from _affected_by_policies(cluster, list(existing.values()), behaviors)
+
+
+def _affected_by_policies(
+    cluster: Cluster, queues: Sequence[Queue], after: Mapping[QueueKey, QueueBehavior]
+) -> Iterator[Transfer]:
+    """Describe the messages in existing queues as carried into the behavior that restored policies give them."""
+    before = cluster.topology().behaviors(queues)
+    for queue in queues:
+        unknown = Transfer(
+            replace(queue, messages=0, bytes=0), after[queue.key], None, source=before[queue.key]
+        )
+        # Counting needs a connection per queue, so it is done only where the count can matter.
+        if unknown.source != unknown.behavior and any(preflight(unknown)):
+            current = _with_current_count(cluster, queue)
+            yield replace(unknown, messages=current.messages, bytes=current.bytes)
+
+
+def _with_current_count(cluster: Cluster, queue: Queue) -> Queue:
+    """Return ``queue`` with the broker's current message count, because statistics can be seconds old."""
+    try:
+        ready, consumers = cluster.content().backlog(queue.key)
+    except (NotFound, Refused):  # exclusive, down, or in a virtual host that the console's user cannot open
+        return queue
+    messages = ready + (queue.unacked or 0)
+    size = 0 if not messages else queue.bytes if messages <= (queue.messages or 0) else None
+    return replace(queue, messages=messages, bytes=size, consumers=consumers)
+
+
+def _source_behaviors(
+    cluster: Cluster, saved: Definitions, targets: Sequence[RestoredQueue]
+) -> dict[QueueKey, QueueBehavior]:
+    """Return the behavior that the backed-up queues had, under the policies in the backup."""
+    policies = policies_in(saved)
+    arguments = saved_arguments(saved, [target.saved for target in targets])
+    queues = [queue_of({"vhost": key[0], "name": key[1], "arguments": row}) for key, row in arguments.items()]
+    if not any(target.saved.moments for target in targets):
+        return {queue.key: behavior_of(queue, merged_definition(queue, policies)) for queue in queues}
+    # Only RabbitMQ's backups have moments. They do not record the release, so the destination's rules are used.
+    behaviors = cluster.topology().behaviors(
+        [replace(queue, vhost=_ISOLATED + queue.vhost) for queue in queues],
+        [replace(policy, vhost=_ISOLATED + policy.vhost) for policy in policies],
+    )
+    return {(vhost.removeprefix(_ISOLATED), name): behavior for (vhost, name), behavior in behaviors.items()}
+
+
+def _priorities(archive: BackupReader, target: RestoredQueue) -> frozenset[int | None]:
+    blocks = (block for part in target.saved.parts for block in archive.part(part))
+    return priorities_in(clipped(blocks, *target.stretch))
+
+
+def _behaviors(
+    cluster: Cluster, targets: Sequence[RestoredQueue], present: Definitions
+) -> dict[SourceKey, tuple[Queue, QueueBehavior]]:
+    """Return the target queues that the definitions ``present`` list. A snapshot may not have new queues yet."""
+    keys = {target.key for target in targets}
+    queues = [queue for queue in map(queue_of, present.get("queues", ())) if queue.key in keys]
+    behaviors = cluster.topology().behaviors(queues)
+    return {queue.key: (queue, behaviors[queue.key]) for queue in queues}
+
+
+def counts_before(
+    cluster: Cluster, targets: Sequence[RestoredQueue], present: Definitions, missing: Container[str]
+) -> list[dict[str, Any]]:
+    """Return one record per target, as JSON, for the restore to count in and for ``tallies_of`` to read.
+
+    ``missing`` has the labels of the definitions that could not be created.
+    """
+    behaviors = _behaviors(cluster, targets, present)
+    records = []
+    for target in targets:
+        before = 0
+        if target.key in behaviors:
+            queue, behavior = behaviors[target.key]
+            if can_drop_on_arrival(Transfer(queue, behavior, None)):
+                before = cluster.content().backlog(queue.key).ready
+        section = "exchanges" if target.saved.delayed else "queues"
+        is_missing = label_of(section, {"vhost": target.key[0], "name": target.key[1]}) in missing
+        records.append({"before": before, "written": 0, "refused": 0, "skipped": is_missing})
+    return records
+
+
+def tallies_of(
+    cluster: Cluster,
+    definitions: Definitions,
+    targets: Sequence[RestoredQueue],
+    records: Sequence[Mapping[str, Any]],
+) -> Iterator[Tally]:
+    """Read the final counts of ``targets``, given the backup's ``definitions`` and the ``records`` of the run."""
+    behaviors = _behaviors(cluster, targets, cluster.content().definitions()[1])
+    sources = _source_behaviors(cluster, definitions, targets)
+    for target, record in zip(targets, records, strict=True):
+        saved, written = target.saved, record["written"]
+        expected = written + record["refused"]
+        if target.stretch == (0, FOREVER) or record["skipped"]:
+            expected = saved.within(*target.stretch)
+        arrived: int | None = written
+        if written and not saved.delayed:
+            source = sources[saved.vhost, saved.name]
+            arrived = (
+                _retained(cluster, *behaviors[target.key], source, record, saved.bytes)
+                if target.key in behaviors
+                else 0
+            )
+        if arrived is not None and arrived < written:
+            # A queue drops its oldest messages first, so those that it already held are part of the count.
+            expected, arrived = expected + record["before"], arrived + record["before"]
+        yield Tally(queue_name(*target.key[:2]), expected, arrived)
+
+
+def _retained(
+    cluster: Cluster,
+    queue: Queue,
+    behavior: QueueBehavior,
+    source: QueueBehavior,
+    record: Mapping[str, Any],
+    size: int,
+) -> int | None:
+    """Return the number of confirmed messages less those that the queue dropped, or None if that is unknown."""
+    before, written = int(record["before"]), int(record["written"])
+    destination = replace(queue, messages=before, bytes=None if before else 0)
+    if not can_drop_on_arrival(Transfer(destination, behavior, written, size, source)):
+        return written  # the queue's length says nothing: clients may have consumed any number of messages
+    try:
+        ready, consumers = cluster.content().backlog(queue.key)
+    except NotFound:
+        return 0
+    if ready >= before + written:
+        return written
+    return None if consumers and not behavior.settings.stream else ready - before

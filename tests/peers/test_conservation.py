@@ -1,0 +1,285 @@
+"""Every operation that carries messages conserves them, or is refused with nothing changed.
+
+Each example has its own virtual host on the embedded cluster and on RabbitMQ. ``CONSERVATION_EXAMPLES=n`` runs n
+new random examples of each operation instead of the fixed few.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+from uuid import uuid4
+
+import pika
+import pytest
+from hypothesis import HealthCheck, Phase, event, example, given, settings
+from hypothesis import strategies as st
+
+from brokers.adapters.administration import Permission
+from brokers.adapters.histories import Caps
+from brokers.adapters.topology import Policy
+from brokers.models import Cluster, Operation
+from brokers.operations import KINDS, move_way, redrive, replay, runner, to_quorum, worker
+from brokers.operations.conservation import MessageTransfer
+from tests.bench.rabbitmq import RabbitCluster
+from tests.cluster.harness import Cluster as EmbeddedNodes
+from tests.operations import end_of, to_the_end
+from tests.patience import until
+from tests.peers.programs import ONE_RELEASE
+
+RANDOM_EXAMPLES: Final = int(os.environ.get("CONSERVATION_EXAMPLES", "0"))
+SOURCE: Final = "orders"
+CASES: Final = [
+    *(
+        (name, slug)
+        for name in ("move-queue", "redrive", "replay", "restore")
+        for slug in ("local", "rabbit")
+    ),
+    ("move-vhost", "local"),
+    ("to-quorum", "rabbit"),
+]
+"""Each operation with the slug of the cluster that it starts from."""
+DESTINATIONS: Final = {"redrive": "target", "replay": "target", "restore": f"restored.{SOURCE}"}
+"""The destination queue of the operations for which it is not named like the source."""
+COMPARED_PROPERTIES: Final = ("message_id", "priority", "content_type", "correlation_id", "timestamp", "type")
+HEADER: Final = "customer"
+
+Message = tuple[bytes, Mapping[str, Any]]
+
+
+@dataclass(frozen=True)
+class Scenario:
+    messages: Sequence[Message]
+    policy: Mapping[str, object] = field(default_factory=dict)
+    """The definition of the policy that applies to the destination."""
+    is_operator_policy: bool = False
+    destination_type: str = "quorum"
+    has_older_message: bool = False
+    """True if the destination, where it exists beforehand, already holds a message."""
+
+
+_messages = st.tuples(
+    st.binary(max_size=40),
+    st.fixed_dictionaries(
+        {},
+        optional={
+            "priority": st.sampled_from([0, 1, 4, 5, 9]),
+            "content_type": st.sampled_from(["text/plain", "application/json"]),
+            "correlation_id": st.text("abcä", min_size=1, max_size=5),
+            "timestamp": st.integers(1, 2_000_000_000),
+            "type": st.just("order.created"),
+            HEADER: st.integers(-(2**40), 2**40) | st.text("abcä", max_size=5) | st.booleans(),
+        },
+    ),
+)
+_policies = st.lists(
+    st.one_of(
+        st.tuples(st.just("max-length"), st.integers(1, 15)),
+        st.tuples(st.just("max-length-bytes"), st.integers(1, 400)),
+        st.tuples(st.just("overflow"), st.sampled_from(["drop-head", "reject-publish"])),
+        st.tuples(st.just("message-ttl"), st.sampled_from([0, 1, 3_600_000])),
+        st.tuples(st.just("delivery-limit"), st.integers(1, 3)),
+    ),
+    max_size=3,
+).map(dict)
+scenarios = st.builds(
+    Scenario,
+    st.lists(_messages, min_size=1, max_size=12),
+    _policies,
+    st.booleans(),
+    st.sampled_from(["quorum", "classic"]),
+    st.booleans(),
+)
+PLAIN: Final = Scenario([(b"order", {HEADER: number}) for number in range(5)])
+OLDER_MESSAGE: Final[Message] = (b"older", {"message_id": "older"})
+
+
+@dataclass(frozen=True)
+class VirtualHost:
+    row: Cluster
+    name: str
+    port: int
+
+    @contextmanager
+    def channel(self) -> Iterator[Any]:
+        """Open a short-lived connection, because a conversion to quorum closes all connections."""
+        with pika.BlockingConnection(
+            pika.ConnectionParameters("127.0.0.1", self.port, self.name)
+        ) as connection:
+            yield connection.channel()
+
+    def declare(self, queue: str, type_: str) -> None:
+        """Declare a queue with a binding, so that RabbitMQ can keep its history."""
+        arguments = {"x-queue-type": type_} if self.row.slug == "rabbit" else None
+        with self.channel() as channel:
+            channel.queue_declare(queue, durable=True, arguments=arguments)
+            channel.queue_bind(queue, "amq.direct", queue)
+
+    def publish(self, queue: str, messages: Sequence[Message]) -> None:
+        with self.channel() as channel:
+            channel.confirm_delivery()
+            for body, values in messages:
+                properties = pika.BasicProperties(**{name: values.get(name) for name in COMPARED_PROPERTIES})
+                properties.headers = {HEADER: values[HEADER]} if HEADER in values else None
+                channel.basic_publish("amq.direct", queue, body, properties)
+
+    def queues(self) -> dict[str, str]:
+        """Return the type of each queue by name."""
+        queues = self.row.adapter().snapshot().queues
+        return {queue.name: queue.type for queue in queues if queue.vhost == self.name}
+
+    def take(self, queue: str) -> list[Message]:
+        """Remove and return all messages of ``queue``, which does not need to exist."""
+        if queue not in self.queues():
+            return []
+        messages: list[Message] = []
+        with self.channel() as channel:
+            count = channel.queue_declare(queue, passive=True).method.message_count
+            for _delivery, properties, body in islice(channel.consume(queue, auto_ack=True), count):
+                values = {name: getattr(properties, name) for name in COMPARED_PROPERTIES}
+                values[HEADER] = (properties.headers or {}).get(HEADER)
+                messages.append((body, {name: value for name, value in values.items() if value is not None}))
+        return messages
+
+
+@contextmanager
+def virtual_host(slug: str, port: int, name: str) -> Iterator[VirtualHost]:
+    row = Cluster.objects.get(slug=slug)
+    administration = row.adapter().administration()
+    administration.set_vhost(name)
+    administration.set_permission(Permission("guest", name, ".*", ".*", ".*"))
+    try:
+        yield VirtualHost(row, name, port)
+    finally:
+        administration.delete_vhost(name)
+
+
+@pytest.fixture
+def ports(
+    db: None,
+    rabbit: RabbitCluster,
+    nodes: EmbeddedNodes,
+    options: dict[str, Any],
+    settings: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> dict[str, int]:
+    """The AMQP port of each cluster, by slug."""
+    settings.MQ_HOME, settings.MQ_BACKUPS = Path(nodes.config.home), str(tmp_path)
+    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
+    for module in (move_way, redrive, replay):
+        monkeypatch.setattr(module, "LOOK", 0.05)
+    monkeypatch.setattr(move_way, "QUIET", 0.5)
+    monkeypatch.setattr(to_quorum, "LISTED", 0.0)
+    Cluster.objects.create(slug="rabbit", name="Rabbit", kind=Cluster.Kind.RABBITMQ, settings=options)
+    return {"local": nodes.config.nodes[0].amqp, "rabbit": rabbit.ports[0]}
+
+
+def fill_source(kind: str, source: VirtualHost, messages: Sequence[Message]) -> None:
+    adapter, key = source.row.adapter(), (source.name, SOURCE)
+    source.declare(SOURCE, "classic")
+    histories = adapter.histories() if kind in ("replay", "restore") else None
+    if histories is not None:
+        histories.begin(key, Caps(100 << 20, 3600))
+    source.publish(SOURCE, messages)
+    until(lambda: adapter.queue(*key).ready == len(messages), "the statistics count the messages")
+    if histories is not None:
+        retained = adapter.retained()
+        until(
+            lambda: retained.page(key, first=0, at=None, count=1).end == len(messages), "the history has all"
+        )
+
+
+def params_of(kind: str, source: VirtualHost, destination: VirtualHost, type_: str) -> dict[str, Any]:
+    queue, keys = {"vhost": source.name, "name": SOURCE}, [[source.name, SOURCE]]
+    if kind == "restore":
+        backup = to_the_end(runner.order(KINDS["backup"], source.row, {"queues": keys}))
+        return {"backup": backup.result["name"], "queues": keys, "prefix": "restored.", "definitions": False}
+    move = {"to_cluster": destination.row.slug, "type": type_ if destination.row.slug == "rabbit" else ""}
+    params: dict[str, dict[str, Any]] = {
+        "move-queue": {**queue, **move},
+        "move-vhost": {"vhost": source.name, **move},
+        "to-quorum": {"queues": keys},
+        "redrive": {**queue, "queue": DESTINATIONS["redrive"]},
+        "replay": {**queue, "to_queue": DESTINATIONS["replay"]},
+    }
+    return params[kind]
+
+
+def set_policy(kind: str, destination: VirtualHost, queue: str, scenario: Scenario) -> None:
+    if not scenario.policy:
+        return
+    apply_to = "quorum_queues" if kind == "to-quorum" else "queues"
+    is_operator = scenario.is_operator_policy and "overflow" not in scenario.policy
+    policy = Policy(destination.name, "limits", f"^{queue}$", apply_to, 0, scenario.policy, is_operator)
+    destination.row.adapter().administration().set_policy(policy)
+
+
+def test_every_operation_that_carries_messages_is_covered() -> None:
+    carriers = {name for name, kind in KINDS.items() if isinstance(kind, MessageTransfer)}
+    assert carriers == {kind for kind, _slug in CASES}
+
+
+@ONE_RELEASE
+@pytest.mark.parametrize(("kind", "slug"), CASES)
+@settings(
+    max_examples=RANDOM_EXAMPLES or 4,
+    derandomize=not RANDOM_EXAMPLES,
+    phases=[Phase.explicit, Phase.generate],  # An example takes seconds, which is too slow for shrinking.
+    suppress_health_check=list(HealthCheck),
+)
+@example(scenario=PLAIN)
+@example(scenario=Scenario(PLAIN.messages, {"max-length": 4}, is_operator_policy=True))
+@example(scenario=Scenario([(b"order", {"priority": priority}) for priority in (0, 0, 0, 9, 9)]))
+@given(scenario=scenarios)
+def test_messages_are_conserved_or_the_operation_is_refused(
+    ports: dict[str, int], kind: str, slug: str, scenario: Scenario
+) -> None:
+    name, queue = f"conservation-{uuid4().hex[:8]}", DESTINATIONS.get(kind, SOURCE)
+    messages = [
+        (body, {**values, "message_id": str(n)}) for n, (body, values) in enumerate(scenario.messages)
+    ]
+    with ExitStack() as stack:
+        source = destination = stack.enter_context(virtual_host(slug, ports[slug], name))
+        if kind.startswith("move-"):
+            other = "rabbit" if slug == "local" else "local"
+            destination = stack.enter_context(virtual_host(other, ports[other], name))
+        fill_source(kind, source, messages)
+        set_policy(kind, destination, queue, scenario)
+        older: list[Message] = []
+        if kind in ("redrive", "replay") or (kind == "move-queue" and scenario.has_older_message):
+            destination.declare(queue, scenario.destination_type)
+            if (
+                scenario.has_older_message
+                and not {"message-ttl", "max-length-bytes"} & scenario.policy.keys()
+            ):
+                older = [OLDER_MESSAGE]
+                destination.publish(queue, older)
+        params = params_of(kind, source, destination, scenario.destination_type)
+        queues_before = source.queues(), destination.queues()
+
+        plan = KINDS[kind].plan(source.row, source.row.adapter(), params)
+        if plan.refusal:
+            event("refused")
+            assert scenario != PLAIN, plan.refusal
+            assert (source.queues(), destination.queues()) == queues_before
+            assert source.take(SOURCE) == messages
+            assert destination.take(queue) == older
+            return
+
+        operation = end_of(runner.confirm(KINDS[kind], source.row, plan))
+        event(operation.state)
+        arrived = destination.take(queue)
+        remaining = source.take(SOURCE)
+        if operation.state == Operation.State.DONE:
+            assert arrived == older + messages
+            assert remaining == (messages if kind in ("replay", "restore") else [])
+        else:
+            # Only a destination that rejects messages may stop an operation, and each message is then in one queue.
+            assert scenario.policy.get("overflow") == "reject-publish", (operation.error, operation.step)
+            assert all(message in arrived + remaining for message in older + messages)
