@@ -48,6 +48,7 @@ from brokers.views.history import (
     RetainedMessageView,
 )
 from brokers.views.lag import LagPage
+from brokers.views.links import LinksPage
 from brokers.views.messages import MessagesView, QueueMessageView, TakenMessagesView
 from brokers.views.nodes import (
     AddNodeView,
@@ -182,6 +183,7 @@ _cluster_pages = [
     path(
         "queues/<name:vhost>/<name:name>/replicas/change/", ReplicaChangeView.as_view(), name="replica-change"
     ),
+    path("shovels/", view_of(LinksPage), name="links"),
     path("replicas/", view_of(ReplicasPage), name="replicas"),
     path("nodes/", view_of(NodesPage), name="nodes"),
     path("nodes/invite/", InviteView.as_view(), name="node-invite"),

@@ -36,6 +36,9 @@ paths:
     parameters: [{$ref: "#/components/parameters/cluster"}]
     get:
       summary: The nodes of a cluster.
+      description: >-
+        `status` refines `state`: it is `drained` when a drain has finished, and `stopping` or `stopped` for a clean
+        shutdown. A statistic is null if it is unknown.
       responses:
         "200": {description: The nodes., content: {application/json: {schema: {type: object, properties: {nodes: {type: array, items: {type: object}}}}}}}
         default: {$ref: "#/components/responses/Error"}

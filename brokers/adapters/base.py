@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from brokers.adapters.health import Health
 from brokers.engine.control import rows
 from brokers.engine.control.rows import LeaderChange as LeaderChange
 from brokers.engine.control.rows import Node as Node
@@ -127,6 +128,11 @@ class Queue(rows.Queue):
         return not self.replicated and not self.on_disk
 
     @property
+    def lacks_statistics(self) -> bool:
+        """True if the message counts are unknown. Temporary queues are exempt: many never report any."""
+        return self.messages is None and not (self.exclusive or self.auto_delete)
+
+    @property
     def present(self) -> int:
         """How many of the replicas run."""
         return sum(replica.present for replica in self.replicas)
@@ -157,6 +163,8 @@ class Change:
     cluster_name: str | None = None
     answered_by: str | None = None
     lost: str | None = None
+    health: Health | None = None
+    """The result of ``Cluster.health``. Only ``Cluster.watch`` sets it."""
 
     @property
     def application_queues(self) -> list[Queue]:
@@ -213,6 +221,13 @@ class Cluster(ABC):
     @abstractmethod
     def snapshot(self) -> Change:
         """Everything, now, as a full ``Change``."""
+
+    def health(self) -> Health | None:
+        """Run the health checks, or return None if this kind of cluster has none.
+
+        A check that fails is reported in ``Health.unreadable`` and raises no error.
+        """
+        return None
 
     def trial(self) -> ConnectionTest:
         """Try to reach it, for whoever has just said how. Raises as everything does."""

@@ -109,17 +109,19 @@ def chart(
     ``end`` is the same moment in seconds since 1970.
     """
     samples = list(history or ())
-    top = _round_up(max((pick(sample) for sample in samples for _, _, pick in curves), default=0.0))
+    picked = (pick(sample) for sample in samples for _, _, pick in curves)
+    top = _round_up(max((value for value in picked if not math.isnan(value)), default=0.0))
     lines = []
     times = ""
     for name, css, pick in curves:
         held = list(_held(samples, pick, now))
-        points = [(_x(at, now), _y(value, top)) for at, value in held]
+        points = [(_x(at, now), _y(value, top)) for at, value in held if not math.isnan(value)]
         path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
         area = f"{points[0][0]:.1f},{HEIGHT} {path} {points[-1][0]:.1f},{HEIGHT}" if points else ""
         times = " ".join(f"{now - at:.1f}" for at, _ in held)
         values = " ".join(f"{value:.6g}" for _, value in held)
-        lines.append(Line(name, css, pick(samples[-1]) if samples else None, path, area, values))
+        last = pick(samples[-1]) if samples else math.nan
+        lines.append(Line(name, css, None if math.isnan(last) else last, path, area, values))
     return Chart(title, unit, lines, top, end=round(end, 1), times=times).marked(marks)
 
 

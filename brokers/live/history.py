@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -17,13 +18,17 @@ _APART: Final = SPAN / POINTS
 
 
 class Sample(NamedTuple):
-    """One point in time: messages ready and unacknowledged, and messages per second in and out."""
+    """One point in time: messages ready and unacknowledged, and messages per second in and out. NaN is unknown."""
 
     at: float
     ready: float
     unacked: float
     publish: float
     deliver: float
+
+    @property
+    def has_depth(self) -> bool:
+        return not math.isnan(self.ready + self.unacked)
 
 
 WIDTH: Final = len(Sample._fields)
@@ -44,7 +49,8 @@ class RecentSamples:
     def add(self, sample: Sample) -> None:
         """Append ``sample`` and forget what no chart reaches any more. Times must not go backwards."""
         values = self._values
-        if len(values) >= WIDTH and tuple(values[-WIDTH + 1 :]) == tuple(array("f", sample[1:])):
+        # Compare bytes, because NaN does not equal itself.
+        if len(values) >= WIDTH and values[-WIDTH + 1 :].tobytes() == array("f", sample[1:]).tobytes():
             return
         values.extend(sample)
         # The newest sample older than the span stays: its value holds at the chart's left edge.
@@ -68,13 +74,14 @@ class RecentSamples:
         The points stand at whole multiples of their width on the history's time line, the last one being ``now``:
         so the curve of a quiet queue stays the same for a while, and with it the row that shows it.
         """
-        if not self:
+        samples = list(self)
+        if not samples or not samples[-1].has_depth:
             return ()
         last = int(now / _APART)
         edges = [(last - POINTS + 2 + step) * _APART for step in range(POINTS)]
         values = [0] * POINTS
         place, held, first = 0, 0, 0
-        for number, sample in enumerate(self):
+        for number, sample in enumerate(sample for sample in samples if sample.has_depth):
             while place < POINTS and edges[place] <= sample.at:
                 values[place] = held
                 place += 1

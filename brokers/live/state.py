@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import OrderedDict, deque
@@ -10,9 +11,10 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import reduce
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from brokers.adapters.base import CONSOLE_VHOST, Change, Node, Queue, QueueKey
+from brokers.adapters.health import Health
 from brokers.live.history import RecentSamples, Sample
 from brokers.live.ranking import Ranking
 from brokers.shared.reach import Reach
@@ -23,6 +25,8 @@ PATIENCE: Final = 2.0
 """Seconds without an answer before a cluster counts as unreachable: a change of node takes less."""
 
 
+STALE_AFTER_S: Final = 90.0
+"""A cluster's data is stale after this time without an update. Polls of a busy RabbitMQ are up to 70 s apart."""
 REACHES: Final = 32
 """Parts of a state that are kept, each for who reaches only some queues; beyond, those not asked for longest go."""
 LOGGED: Final = 256
@@ -41,6 +45,7 @@ class Delta:
     feed: bool = False
     """Operations or events were written to the database."""
     internal_queues: frozenset[QueueKey] = frozenset()
+    health: bool = False
 
     def __or__(self, other: Delta) -> Delta:
         return Delta(
@@ -50,6 +55,7 @@ class Delta:
             self.tick or other.tick,
             self.feed or other.feed,
             self.internal_queues | other.internal_queues,
+            self.health or other.health,
         )
 
     def __bool__(self) -> bool:
@@ -57,6 +63,7 @@ class Delta:
             self.everything
             or self.tick
             or self.feed
+            or self.health
             or bool(self.nodes or self.queues or self.internal_queues)
         )
 
@@ -67,17 +74,21 @@ def merge(deltas: Iterable[Delta]) -> Delta:
 
 
 class Totals(NamedTuple):
-    """Sums over all queues. The rate of confirms is None where no queue tells it."""
+    """Sums over all queues. A sum to which only unknown values and zeros contribute is None."""
 
     queues: int = 0
-    messages: int = 0
-    ready: int = 0
-    unacked: int = 0
-    consumers: int = 0
-    publish_rate: float = 0.0
-    deliver_rate: float = 0.0
-    ack_rate: float = 0.0
+    messages: int | None = 0
+    ready: int | None = 0
+    unacked: int | None = 0
+    consumers: int | None = 0
+    publish_rate: float | None = 0.0
+    deliver_rate: float | None = 0.0
+    ack_rate: float | None = 0.0
     confirm_rate: float | None = 0.0
+    lower_bounds: frozenset[str] = frozenset()
+    """The names of the sums that omit queues with unknown values."""
+    without_statistics: int = 0
+    """The number of queues for which ``Queue.lacks_statistics`` is true."""
 
 
 class Sums:
@@ -87,31 +98,45 @@ class Sums:
     """
 
     _UNIT: Final = 1_000_000
-    _of = staticmethod(attrgetter(*Totals._fields[1:]))
+    _FIELDS: Final = Totals._fields[1:-2]
+    _of = staticmethod(attrgetter(*_FIELDS))
 
     def __init__(self, queues: Iterable[Queue] = ()) -> None:
-        self._sums = [0] * len(Totals._fields)
-        self._confirming = 0
-        """Queues that tell their rate of confirms."""
+        self._queues = 0
+        self._without_statistics = 0
+        self._sums = dict.fromkeys(self._FIELDS, 0)
+        self._unknown = dict.fromkeys(self._FIELDS, 0)
+        """For each sum, the number of queues whose value is unknown."""
         for queue in queues:
             self.add(queue)
 
     def add(self, queue: Queue, sign: int = 1) -> None:
         """``queue`` is there, or, with a ``sign`` of -1, no longer."""
-        sums = self._sums
-        sums[0] += sign * self._UNIT
-        self._confirming += sign * (queue.confirm_rate is not None)
-        for place, value in enumerate(self._of(queue), 1):
+        self._queues += sign
+        self._without_statistics += sign * queue.lacks_statistics
+        for name, value in zip(self._FIELDS, self._of(queue), strict=True):
             if value:
-                sums[place] += sign * round(value * self._UNIT)
+                self._sums[name] += sign * round(value * self._UNIT)
+            elif value is None and not (name == "ready" and queue.type == "stream"):
+                self._unknown[name] += sign
 
     def totals(self, rates: Mapping[str, float]) -> Totals:
-        """The sums now, but for ``rates`` that are known better."""
-        counts, summed = self._sums[:5], self._sums[5:]
-        found = Totals(*(count // self._UNIT for count in counts), *(rate / self._UNIT for rate in summed))
-        if not self._confirming and found.queues:
-            found = found._replace(confirm_rate=None)
-        return found._replace(**rates)  # type: ignore[arg-type]  # only rates are given
+        """Return the current sums. The cluster's own ``rates`` take precedence over sums of queues."""
+        values: dict[str, Any] = {}
+        lower_bounds = set()
+        for name, millionths in self._sums.items():
+            value = rates.get(name, millionths / self._UNIT) if "rate" in name else millionths // self._UNIT
+            # RabbitMQ reports confirms for the cluster only, and for the same clients as publishes.
+            is_partial = self._unknown["publish_rate" if name in rates else name] > 0
+            values[name] = None if is_partial and not value and name not in rates else value
+            if is_partial and value:
+                lower_bounds.add(name)
+        return Totals(
+            self._queues,
+            **values,
+            lower_bounds=frozenset(lower_bounds),
+            without_statistics=self._without_statistics,
+        )
 
 
 class State:
@@ -126,6 +151,7 @@ class State:
         self.queues: dict[QueueKey, Queue] = {}
         self.internal_queues: dict[QueueKey, Queue] = {}
         """The console's own queues. Pages and totals omit them; health checks include them."""
+        self.health: Health | None = None
         self.cluster_name = ""
         self.answered_by: str | None = None
         self.version = 0
@@ -150,7 +176,7 @@ class State:
         self._sums = Sums()
         self._lost: str | None = "it has not been asked yet"
         self._lost_since = time.time()
-        self._lost_at = clock()
+        self._lost_at = self._updated_at = clock()
         self._unsampled: set[QueueKey] = set()
         self._derived: dict[object, tuple[int, object]] = {}
         self._log: deque[tuple[int, frozenset[QueueKey]]] = deque(maxlen=LOGGED)
@@ -183,6 +209,8 @@ class State:
         self.answered_by = change.answered_by or self.answered_by
         self.cluster_name = change.cluster_name or self.cluster_name
         self.rates = change.rates
+        self._updated_at = self._clock()
+        is_health_new, self.health = change.health != self.health, change.health
         internal = self._take_internal(change)
         change = replace(
             change,
@@ -208,7 +236,9 @@ class State:
             self._logged += 1
             self._log.append((self._logged, touched))
         nodes = frozenset(node.name for node in change.nodes) | frozenset(change.removed_nodes)
-        return Delta(everything=regained, nodes=nodes, queues=touched, internal_queues=internal)
+        return Delta(
+            everything=regained, nodes=nodes, queues=touched, internal_queues=internal, health=is_health_new
+        )
 
     def _take_internal(self, change: Change) -> frozenset[QueueKey]:
         """Apply ``change`` to ``internal_queues``. Return the keys of those that changed or were removed."""
@@ -255,17 +285,17 @@ class State:
         self.sampled_at = time.time()
         for key in self._unsampled:
             queue = self.queues.get(key)
-            if queue is None or queue.messages is None:
-                continue
             history = self.histories.get(key)
+            if queue is None or (queue.messages is None and history is None):
+                continue
             if history is None:
                 history = self.histories[key] = RecentSamples()
             ready = queue.messages if queue.ready is None else queue.ready
-            history.add(Sample(at, ready, queue.unacked or 0, queue.publish_rate, queue.deliver_rate))
+            history.add(_sample_of(at, ready, queue.unacked, queue.publish_rate, queue.deliver_rate))
         self._unsampled.clear()
         totals = self.totals
         self.totals_history.add(
-            Sample(at, totals.ready, totals.unacked, totals.publish_rate, totals.deliver_rate)
+            _sample_of(at, totals.ready, totals.unacked, totals.publish_rate, totals.deliver_rate)
         )
         # Only now: what a reader makes of a history while it is written goes with the old ones.
         self.curves = {}
@@ -321,6 +351,11 @@ class State:
         """Since when, in seconds since the epoch; means something while ``lost``."""
         return self._lost_since
 
+    @property
+    def is_stale(self) -> bool:
+        """True if updates have stopped although the cluster is not known to be unreachable."""
+        return self._clock() - self._updated_at > STALE_AFTER_S
+
     def derive(self, name: object, make: Callable[[], T]) -> T:
         """``make()``, once per version of the state: shared by all views that ask for ``name``."""
         version = self.version
@@ -360,6 +395,10 @@ class State:
         return self.lost is None and nodes > 0 and 2 * self.running_nodes() > nodes
 
 
+def _sample_of(at: float, *values: float | None) -> Sample:
+    return Sample(at, *(math.nan if value is None else value for value in values))
+
+
 def _within(reach: Reach, change: Change) -> Change:
     """What of ``change`` somebody with this ``reach`` may know."""
     return replace(
@@ -367,4 +406,5 @@ def _within(reach: Reach, change: Change) -> Change:
         queues=tuple(queue for queue in change.queues if reach.has(*queue.key)),
         removed_queues=tuple(key for key in change.removed_queues if reach.has(*key)),
         rates={},
+        health=None,
     )

@@ -14,6 +14,7 @@ from brokers.adapters.listing import ALL
 from brokers.operations.base import AccessKind, Impossible, Plan, Report, taken
 from brokers.operations.bulk import uncounted
 from brokers.operations.parameters import NUMBER, OBJECT, TEXT, TEXTS, TRUTH, optional, takes
+from brokers.shared.statistics import total
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, ngettext
 
@@ -101,14 +102,17 @@ class DeleteVHost(AccessKind):
         if found is None:
             raise NotFound(_("There is no virtual host %s (any more).") % name)
         queues = [queue for queue in cluster.snapshot().queues if queue.vhost == name]
-        messages = sum(queue.messages or 0 for queue in queues)
+        messages = total(queue.messages for queue in queues)
         lines = (
             ngettext(
                 "%(count)s queue is deleted, with all of its messages (%(messages)s now).",
                 "%(count)s queues are deleted, with all of their messages (%(messages)s now).",
                 len(queues),
             )
-            % {"count": f"{len(queues):,}", "messages": f"{messages:,}"},
+            % {
+                "count": f"{len(queues):,}",
+                "messages": _("unknown") if messages is None else f"{messages:,}",
+            },
             _("Its exchanges, bindings, policies, permissions and limits go too."),
             ngettext(
                 "%(count)s connection to it is closed.",

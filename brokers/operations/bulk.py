@@ -165,9 +165,9 @@ def called(queues: Sequence[Queue]) -> str:
 def uncounted(queues: Iterable[Queue]) -> Iterator[str]:
     """Which of ``queues`` hold what nobody can count now."""
     if found := [queue for queue in queues if queue.messages is None]:
-        yield _("How many messages are in %s is not known: the node that has them doesn't answer.") % called(
-            found
-        )
+        yield _(
+            "How many messages are in %s is not known: the node is down or reports no statistics."
+        ) % called(found)
 
 
 def one_by_one(

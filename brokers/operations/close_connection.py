@@ -62,7 +62,7 @@ def _lines(client: Client) -> Iterator[str]:
             "Its %(count)s consumers are gone with it: %(queues)s.",
             len(client.consumers),
         ) % {"count": f"{len(client.consumers):,}", "queues": shown}
-    held = sum(row.unacked for row in client.channels)
+    held = sum(row.unacked or 0 for row in client.channels)
     if held:
         yield ngettext(
             "The %(count)s message it holds goes back to its queue, and is delivered again.",
@@ -72,7 +72,7 @@ def _lines(client: Client) -> Iterator[str]:
 
 
 def _warnings(client: Client) -> Iterator[str]:
-    unconfirmed = sum(row.unconfirmed for row in client.channels)
+    unconfirmed = sum(row.unconfirmed or 0 for row in client.channels)
     if unconfirmed:
         yield ngettext(
             "%(count)s message is not confirmed yet: its publisher does not learn what became of it.",

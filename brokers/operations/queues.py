@@ -232,13 +232,15 @@ def _kept(histories: Histories, queues: Sequence[Queue]) -> bool:
 
 
 def _warnings(queues: Sequence[Queue]) -> Iterator[str]:
-    if consumers := sum(queue.consumers for queue in queues):
+    if any(queue.consumers is None or queue.publish_rate is None for queue in queues):
+        yield _("The broker's statistics are incomplete. Clients may be publishing or consuming right now.")
+    if consumers := sum(queue.consumers or 0 for queue in queues):
         yield ngettext(
             "%(count)s consumer is cancelled; its program has to notice that.",
             "%(count)s consumers are cancelled; their programs have to notice that.",
             consumers,
         ) % {"count": f"{consumers:,}"}
-    if any(queue.publish_rate > 0 for queue in queues):
+    if any(queue.publish_rate for queue in queues):
         yield _("Messages are being published into it now: they will find no queue, and be lost or returned.")
 
 

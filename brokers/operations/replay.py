@@ -545,7 +545,7 @@ def _replay_lines(found: Found, params: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _replay_warnings(params: Mapping[str, Any], consumers: int) -> tuple[str, ...]:
+def _replay_warnings(params: Mapping[str, Any], consumers: int | None) -> tuple[str, ...]:
     warnings = [_("Consumers will handle these messages once more. That cannot be undone.")]
     to = target_of(params)
     if to.queue == params["name"] and to.vhost == params["vhost"] and consumers:

@@ -19,6 +19,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
 from brokers.adapters.base import Queue
+from brokers.live.state import Totals
 from brokers.shared import naming
 from brokers.shared.bounded_json import plain
 from brokers.shared.translatable import gettext_lazy
@@ -48,6 +49,14 @@ def short(value: float | None) -> str:
             scaled = value / {"G": 1e9, "M": 1e6, "k": 1e3}[unit]
             return f"{scaled:.1f}{unit}" if abs(scaled) < 99.95 else f"{scaled:.0f}{unit}"
     return f"{value:,.0f}"
+
+
+@register.filter
+def at_least(totals: Totals, name: str) -> str:
+    """Return a "≥" sign if the total ``name`` omits queues whose value is unknown."""
+    if name not in totals.lower_bounds:
+        return ""
+    return format_html('<small title="{}">≥ </small>', _("The value is unknown for some queues."))
 
 
 @register.filter
@@ -251,6 +260,16 @@ _LOOKS: Final = {
     "learner": _Look("warn", "◐", lazy("catching up")),
     "starting": _Look("warn", "◐", lazy("starting")),
     "draining": _Look("warn", "◐", lazy("draining")),
+    "drained": _Look("warn", "○", lazy("drained")),
+    "stopping": _Look("warn", "◐", lazy("shutting down")),
+    "stopped": _Look("warn", "■", lazy("shut down")),
+    "flow": _Look("warn", "◐", lazy("flow control")),
+    "blocked": _Look("bad", "■", lazy("blocked")),
+    "terminated": _Look("bad", "■", lazy("terminated")),
+    "not-running": _Look("bad", "■", lazy("not running")),
+    "error": _Look("bad", "■", lazy("error")),
+    "shutdown": _Look("bad", "■", lazy("shut down")),
+    "unknown": _Look("plain", "○", lazy("unknown")),
     "electing": _Look("warn", "◐", lazy("electing")),
     "paused": _Look("warn", "◐", lazy("paused")),
     "planned": _Look("plain", "○", lazy("planned")),

@@ -77,6 +77,7 @@ PACES: Final = {
     "slow": ("warn", "▲", gettext_lazy("slow")),
     "stuck": ("bad", "■", gettext_lazy("stuck")),
     "waiting": ("plain", "◐", gettext_lazy("waits its turn")),
+    "unknown": ("plain", "○", gettext_lazy("unknown")),
 }
 _ORIGINS: Final = {
     "argument": gettext_lazy("the queue's argument"),

@@ -81,6 +81,7 @@ class ConnectionsPage(ClientsPage):
         (
             column("name", gettext_lazy("Connection")),
             column("peer", gettext_lazy("From")),
+            column("protocol", gettext_lazy("Protocol")),
             column("user", gettext_lazy("User")),
             column("vhost", gettext_lazy("Virtual host"), shown=False),
             column("product", gettext_lazy("Client"), shown=False),

@@ -37,7 +37,7 @@ class Lag:
     """How far the consumers of a queue are behind. ``growth``: messages per second, below 0 it drains."""
 
     queue: Queue
-    growth: float
+    growth: float | None
     depths: tuple[int, ...] = ()
 
     @property
@@ -50,16 +50,18 @@ class Lag:
         """Seconds until the queue is empty at the present pace; infinite when it doesn't drain."""
         if not self.queue.messages:
             return 0.0
-        return self.queue.messages / -self.growth if self.growth < -STEADY else math.inf
+        return self.queue.messages / self.shrink if self.shrink > STEADY else math.inf
 
     @property
     def shrink(self) -> float:
         """Messages per second by which it drains."""
-        return max(0.0, -self.growth)
+        return max(0.0, -(self.growth or 0.0))
 
     @property
     def trend(self) -> str:
-        """growing, draining or steady."""
+        """growing, draining, steady or unknown."""
+        if self.growth is None:
+            return "unknown"
         return "growing" if self.growth > STEADY else "draining" if self.growth < -STEADY else "steady"
 
 
@@ -82,11 +84,11 @@ TABLE: Final = Table[Lag](
         Column("name", _("Queue"), lambda lag: (lag.queue.name.casefold(), lag.queue.name, lag.queue.vhost)),
         Column("depth", _("Messages"), lambda lag: lag.queue.messages or 0, numeric=True),
         Column("oldest", _("Oldest"), lambda lag: lag.queue.oldest_age or 0.0, numeric=True),
-        Column("trend", _("Trend"), lambda lag: lag.growth, numeric=True),
+        Column("trend", _("Trend"), lambda lag: lag.growth or 0.0, numeric=True),
         Column("drains", _("Empty in"), lambda lag: lag.drains_in, numeric=True),
-        Column("publish", _("In"), lambda lag: lag.queue.publish_rate, numeric=True),
-        Column("ack", _("Acked"), lambda lag: lag.queue.ack_rate, numeric=True),
-        Column("consumers", _("Consumers"), lambda lag: lag.queue.consumers, numeric=True),
+        Column("publish", _("In"), lambda lag: lag.queue.publish_rate or 0.0, numeric=True),
+        Column("ack", _("Acked"), lambda lag: lag.queue.ack_rate or 0.0, numeric=True),
+        Column("consumers", _("Consumers"), lambda lag: lag.queue.consumers or 0, numeric=True),
     ),
     sort="-oldest",
 )
@@ -123,8 +125,9 @@ class LagPage(Page):
             "behind": behind[:REPLICAS],
             "behind_count": len(behind),
             "waiting": sum(lag.queue.messages or 0 for lag in waiting),
+            "without_statistics": state.totals.without_statistics,
             "growing": sum(lag.trend == "growing" for lag in waiting),
-            "unread": sum(not lag.queue.consumers for lag in waiting),
+            "unread": sum(lag.queue.consumers == 0 for lag in waiting),
             "oldest": max(
                 (age for lag in waiting if (age := lag.queue.oldest_age) is not None), default=None
             ),
@@ -167,14 +170,16 @@ def longest_waiting(state: State) -> list[Lag]:
     return state.derive("longest waiting", found)
 
 
-def growth(queue: Queue, history: RecentSamples | None, now: float) -> float:
+def growth(queue: Queue, history: RecentSamples | None, now: float) -> float | None:
     """Messages per second by which a queue grew over the last half minute; by its rates when that is not known."""
     before = None
     for sample in history or ():
         if before is not None and sample.at > now - TREND:
             break
-        before = sample
+        before = sample if sample.has_depth else None
     if before is None or now - before.at < TREND / 6:
+        if queue.publish_rate is None or queue.ack_rate is None:
+            return None
         return queue.publish_rate - queue.ack_rate
     # A sample holds until the next: one from long ago tells the depth at the beginning of the half minute.
     seconds = min(TREND, now - before.at)

@@ -55,6 +55,7 @@ TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
         "route": _("Try a routing key"),
         "exchanges": _("Exchanges"),
         "policies": _("Policies"),
+        "links": _("Shovels and federation"),
     },
     "connections": {
         "connections": _("Connections"),
@@ -86,11 +87,15 @@ TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
     },
 }
 """Pages that are parts of one thing, by their URL names. The address of the first one begins all others."""
+RABBITMQ_TABS: Final = ("links",)
+"""The tabs that only RabbitMQ clusters have."""
 
 
 def tabs_of(name: str, cluster: Cluster, path: str) -> Iterator[tuple[str | Promise, str, bool]]:
     """The pages of ``TABS[name]`` that are there and within reach: words, address, whether ``path`` is within."""
     for place, (page, words) in enumerate(TABS[name].items()):
+        if page in RABBITMQ_TABS and cluster.kind != Cluster.Kind.RABBITMQ:
+            continue
         if (address := _address(page, cluster.slug)) and is_open(cluster, address):
             yield words, address, path.startswith(address) if place else path == address
 

@@ -13,8 +13,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.base import ClusterError, Node, Refused
+from brokers.adapters.health import Health
 from brokers.live import placement
 from brokers.live.page import Context, Page, Part, Rows
+from brokers.live.problems import health_problems
 from brokers.live.state import Delta, State
 from brokers.models import Cluster, Operation
 from brokers.operations.leaders import AutomaticBalance, Rebalance
@@ -121,15 +123,18 @@ class NodesPage(Page):
     template = "nodes/page.html"
     section = "nodes"
     record = Node
-    changes_with = ("nodes", "queues", "feed")
+    changes_with = ("nodes", "queues", "feed", "health")
 
     def records(self, state: State) -> Iterable[Node]:
         return state.nodes.copy().values()
 
     def context(self, state: State) -> dict[str, Any]:
         nodes = tuple(self.records(state))
+        health = state.health or Health()
         return {
             "nodes": nodes,
+            "problems": [problem for problem in health_problems(health) if problem.page == "nodes"],
+            "disabled_feature_flags": health.disabled_feature_flags,
             "running": state.running_nodes(),
             "quorum": len(nodes) // 2 + 1,
             "survival": placement.survival(state),
@@ -144,6 +149,7 @@ class NodesPage(Page):
     def parts(self, context: Context) -> Iterator[Part | Rows]:
         counted = len(context["nodes"]), context["running"]
         yield Part("nodes/_quorum.html", of=counted)
+        yield Part("nodes/_health.html", of=(context["problems"], context["disabled_feature_flags"]))
         yield Part("nodes/_survival.html", of=(counted, context["survival"]))
         yield Part("nodes/_upgrade.html", of=(context["versions"], self.fed))
         yield Part("nodes/_spread.html", of=context["spread"])

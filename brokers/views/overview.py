@@ -91,7 +91,7 @@ class OverviewPage(Page):
         yield Part("overview/_rates.html", of=drawn)
         yield Part("overview/_depth.html", of=drawn)
         yield Rows("nodes/_rows.html", "nodes/_row.html", "node", context["nodes"], key=lambda node: node.id)
-        yield Part("overview/_backlogs.html", of=context["backlogs"])
+        yield Part("overview/_backlogs.html", of=(context["backlogs"], state.totals.without_statistics))
         yield Part("overview/_operations.html", of=self.fed)
         yield Part("overview/_events.html", of=self.fed)
 
@@ -113,12 +113,22 @@ class OverviewPage(Page):
                 text = _("{left} of {all} nodes run: one more failure would stop confirms and deliveries.")
             yield Reminder(text.format(left=running, all=len(nodes)))
         for node in nodes:
-            if node.state == "draining":
+            if node.status in ("draining", "drained"):
+                text = (
+                    _("{node} is drained for maintenance.")
+                    if node.status == "drained"
+                    else _("{node} is being drained.")
+                )
                 yield Reminder(
-                    _("{node} is drained for maintenance.").format(node=node.name),
+                    text.format(node=node.name),
                     self.once("drained", self._drained).get(node.name),
                     (Remedy(_("Bring it back…"), self._to("node-return", node.name), act=True),),
                 )
+        if state.health is not None and (flags := state.health.disabled_feature_flags):
+            text = _("Disabled feature flags block the next RabbitMQ upgrade: {names}.")
+            yield Reminder(
+                text.format(names=", ".join(flags)), None, (Remedy(_("Nodes"), self._to("nodes")),)
+            )
         spread = placement.spread(state)
         can_be = "rebalance" not in self.cluster.adapter().refusals
         if can_be and not spread.even and all(node.state == "running" for node in nodes):

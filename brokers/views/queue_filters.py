@@ -37,7 +37,7 @@ RABBIT_TYPE_WORDS: Final = {
     "auto-delete": _("auto-delete"),
 }
 HAVING: Final[dict[str, Callable[[Queue], bool]]] = {
-    "unread": lambda queue: not queue.consumers,
+    "unread": lambda queue: queue.consumers == 0,
     "backlog": lambda queue: bool(queue.messages),
     "died": lambda queue: queue.counts.get("dead_lettered", 0) > 0 or (queue.dead_letter_rate or 0) > 0,
     "behind": lambda queue: bool(queue.worst_lag) or queue.present < len(queue.replicas),

@@ -54,9 +54,9 @@ TABLE: Final = Table[Queue](
         Column("ready", gettext_lazy("Ready"), lambda queue: _known(queue.ready), numeric=True),
         Column("unacked", gettext_lazy("Unacked"), lambda queue: _known(queue.unacked), numeric=True),
         Column("trend", gettext_lazy("Last 5 min"), lambda queue: _known(queue.messages), numeric=True),
-        Column("publish", gettext_lazy("In"), lambda queue: queue.publish_rate, numeric=True),
-        Column("deliver", gettext_lazy("Out"), lambda queue: queue.deliver_rate, numeric=True),
-        Column("ack", gettext_lazy("Acked"), lambda queue: queue.ack_rate, numeric=True, shown=False),
+        Column("publish", gettext_lazy("In"), lambda queue: _known(queue.publish_rate), numeric=True),
+        Column("deliver", gettext_lazy("Out"), lambda queue: _known(queue.deliver_rate), numeric=True),
+        Column("ack", gettext_lazy("Acked"), lambda queue: _known(queue.ack_rate), numeric=True, shown=False),
         Column(
             "dead",
             gettext_lazy("Died"),
@@ -64,7 +64,7 @@ TABLE: Final = Table[Queue](
             numeric=True,
             shown=False,
         ),
-        Column("consumers", gettext_lazy("Consumers"), lambda queue: queue.consumers, numeric=True),
+        Column("consumers", gettext_lazy("Consumers"), lambda queue: _known(queue.consumers), numeric=True),
         Column("oldest", gettext_lazy("Oldest"), lambda queue: _age(queue), numeric=True, shown=False),
         Column("size", gettext_lazy("Size"), lambda queue: _known(queue.bytes), numeric=True, shown=False),
         Column("policy", gettext_lazy("Policy"), lambda queue: queue.policy or "", shown=False),
@@ -94,7 +94,7 @@ VIEWS: Final[tuple[tuple[str | Promise, dict[str, str]], ...]] = (
 """Views to begin with. What a reader makes of them is in the address, to be kept as a bookmark or sent on."""
 
 
-def _known(count: int | None) -> int:
+def _known(count: float | None) -> float:
     """Where what is not known stands among numbers."""
     return -1 if count is None else count
 
@@ -301,10 +301,12 @@ class ConsumersPage(OneQueuePage, AskingPage):
         )
         found: Listing[Consumer] = told["found"] or Listing()
         rows = sorted(found.rows, key=lambda row: -(row.oldest_age or -1.0))
+        queue = state.queues.get(self.key)
         return {
             **super().context(state),
             **told,
             "consumers": rows,
+            "unlisted": max(0, queue.consumers - found.total) if queue and queue.consumers else 0,
             "total": found.total,
             "silent": found.silent,
             "slow": sum(row.state in ("slow", "stuck") for row in rows),

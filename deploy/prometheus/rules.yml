@@ -277,6 +277,56 @@ groups:
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} cannot reach another node directly."
           runbook_url: https://mq.example.org/runbooks/link-broken/
+      - alert: MqconsoleNetworkPartition
+        expr: mqconsole_partitioned_nodes > 0
+        for: 10s
+        keep_firing_for: 30s
+        labels:
+          severity: critical
+          rule: network-partition
+        annotations:
+          summary: "{{ $labels.cluster }} has a network partition."
+          runbook_url: https://mq.example.org/runbooks/network-partition/
+      - alert: MqconsoleVhostDown
+        expr: mqconsole_vhosts_down > 0
+        for: 30s
+        keep_firing_for: 30s
+        labels:
+          severity: critical
+          rule: vhost-down
+        annotations:
+          summary: "{{ $value }} virtual hosts of {{ $labels.cluster }} are stopped on a running node."
+          runbook_url: https://mq.example.org/runbooks/vhost-down/
+      - alert: MqconsoleShovelDown
+        expr: mqconsole_shovels_down > 0
+        for: 30s
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+          rule: shovel-down
+        annotations:
+          summary: "{{ $value }} shovels of {{ $labels.cluster }} are not forwarding messages."
+          runbook_url: https://mq.example.org/runbooks/shovel-down/
+      - alert: MqconsoleFederationLinkDown
+        expr: mqconsole_federation_links_down > 0
+        for: 30s
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+          rule: federation-link-down
+        annotations:
+          summary: "{{ $value }} federation links of {{ $labels.cluster }} are not running."
+          runbook_url: https://mq.example.org/runbooks/federation-link-down/
+      - alert: MqconsoleHealthUnknown
+        expr: mqconsole_health_checks_unreadable > 0
+        for: 2m
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+          rule: health-unknown
+        annotations:
+          summary: "{{ $value }} health checks of {{ $labels.cluster }} could not be completed."
+          runbook_url: https://mq.example.org/runbooks/health-unknown/
       - alert: MqconsoleClockSkew
         expr: mqconsole_node_clock_skew_seconds > 1
         for: 30s

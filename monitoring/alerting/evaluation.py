@@ -60,7 +60,7 @@ def run(by: str, now: datetime | None = None, *, own_look: bool = False) -> Eval
     now, began = now or timezone.now(), time.monotonic()
     every = period()
     last = heartbeats.last(heartbeats.EVALUATION, now)
-    if last is None or now - last > max(ASLEEP, timedelta(seconds=3 * every)):
+    if last is None or now - last > _max_pause(every):
         heartbeats.beat(heartbeats.AWAKE, now)
     clusters = list(Cluster.objects.all())
     seen = figures.gather(clusters, now, own_look=own_look)
@@ -86,6 +86,17 @@ def run(by: str, now: datetime | None = None, *, own_look: bool = False) -> Eval
         mark.save(update_fields=["at"])
         heartbeats.beat(by, now)
     return EvaluationResult(True, len(changes), min(waits, default=None))
+
+
+def is_overdue() -> bool:
+    """Return True if rules have been evaluated before, but not for several check periods."""
+    now = timezone.now()
+    last = heartbeats.last(heartbeats.EVALUATION, now)
+    return last is not None and now - last > _max_pause(period())
+
+
+def _max_pause(period_s: float) -> timedelta:
+    return max(ASLEEP, timedelta(seconds=3 * period_s))
 
 
 def _findings(cluster: Cluster, rules: Iterable[Rule], seen: Seen, every: float) -> dict[int, list[Finding]]:

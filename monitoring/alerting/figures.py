@@ -7,10 +7,12 @@ import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as TookTooLong
+from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
 from brokers.adapters.base import Change, ClusterError
+from brokers.adapters.health import Health
 from brokers.models import Cluster
 from brokers.shared import leases
 from monitoring import heartbeats
@@ -97,13 +99,15 @@ def _looked(clusters: list[Cluster], at: float) -> dict[int, Seen]:
     """A look at each of ``clusters``, all at the same time: one that hangs keeps no other from its turn."""
     if not clusters:
         return {}
-    pool = ThreadPoolExecutor(len(clusters), thread_name_prefix="look")
+    pool = ThreadPoolExecutor(2 * len(clusters), thread_name_prefix="look")
     try:
-        futures = [(cluster, pool.submit(_snapshot, cluster)) for cluster in clusters]
+        futures = [
+            (cluster, pool.submit(_snapshot, cluster), pool.submit(_health, cluster)) for cluster in clusters
+        ]
         deadline = time.monotonic() + PATIENCE
         return {
-            cluster.pk: _answer(cluster, future, at, max(0.1, deadline - time.monotonic()))
-            for cluster, future in futures
+            cluster.pk: _answer(cluster, future, health, at, max(0.1, deadline - time.monotonic()))
+            for cluster, future, health in futures
         }
     finally:
         # Its threads end by themselves once their clusters have answered or run into their own time limits.
@@ -114,11 +118,17 @@ def _snapshot(cluster: Cluster) -> Change:
     return cluster.adapter().snapshot()
 
 
-def _answer(cluster: Cluster, future: Future[Change], at: float, patience: float) -> Seen:
+def _health(cluster: Cluster) -> Health | None:
+    return cluster.adapter().health()
+
+
+def _answer(
+    cluster: Cluster, future: Future[Change], health: Future[Health | None], at: float, patience: float
+) -> Seen:
     lost = None
     change = Change()
     try:
-        change = future.result(patience)
+        change = replace(future.result(patience), health=health.result(PATIENCE))
     except TookTooLong:
         lost = f"no answer within {PATIENCE:g} s"
     except ClusterError as error:
@@ -127,6 +137,6 @@ def _answer(cluster: Cluster, future: Future[Change], at: float, patience: float
         # One cluster that can't be looked at does not keep the others from their turn.
         logger.exception("looking at %s failed", cluster)
         lost = "an error in the console; see its log"
-    values = by_kind(figures_of(change.nodes, change.queues, lost))
+    values = by_kind(figures_of(change.nodes, change.queues, lost, change.health))
     values["cluster"][""] |= {**change.rates, **backups.figures(cluster, at)}
     return Seen(at, lost is None, values, lost or "", COLLECTED)

@@ -69,9 +69,17 @@ def note(
         _tell(cluster, outage)
 
 
+def _describe(outage: Outage) -> str:
+    if outage.announced_shutdown is None:
+        return _("%(node)s went down or became unreachable.")
+    if outage.announced_shutdown:
+        return _("%(node)s was shut down cleanly.")
+    return _("%(node)s crashed, was killed or became unreachable.")
+
+
 def _tell(cluster: Cluster, outage: Outage) -> None:
     told = {"cluster": cluster, "subject": "", "node": outage.node}
-    text = _("%(node)s stopped.") % {"node": outage.node}
+    text = _describe(outage) % {"node": outage.node}
     if outage.moved:
         count = len(outage.moved)
         text += " " + ngettext(

@@ -32,6 +32,8 @@ class Outage:
     """Queues that nobody led."""
     longest_ms: float | None = None
     """The longest that one of ``moved`` was without a leader, where the cluster tells it."""
+    announced_shutdown: bool | None = None
+    """As in ``Node``."""
 
     def caused(self, queue: Queue) -> bool:
         """Whether the last change of the queue's leader came of it."""
@@ -60,6 +62,7 @@ class Outage:
 class _Seen:
     at: float
     uptime: float | None = None
+    announced_shutdown: bool | None = None
 
 
 class Outages:
@@ -83,6 +86,8 @@ class Outages:
             elif node.state == "down" and before is not None:
                 del self._seen[name]
                 self._begin(name, at)
+            if node.state == "down" and node.announced_shutdown is not None and name in self._away:
+                self._away[name].announced_shutdown = node.announced_shutdown
         for name in [*self._seen, *self._away]:
             if name not in nodes:  # it was removed from the cluster, which an operation tells
                 self._seen.pop(name, None)
@@ -92,10 +97,12 @@ class Outages:
         if before is not None and _began_anew(at, node, before):
             self._begin(node.name, before.at)
             self._away[node.name].until = at - (node.uptime or 0.0)
+            # The announcement may have come and gone between two polls, so its absence proves nothing.
+            self._away[node.name].announced_shutdown = before.announced_shutdown or None
         away = self._away.pop(node.name, None)
         if away is not None:
             away.until = max(away.since, away.until or at)
-        self._seen[node.name] = _Seen(at, node.uptime)
+        self._seen[node.name] = _Seen(at, node.uptime, node.announced_shutdown)
 
     def _begin(self, node: str, since: float) -> None:
         led = frozenset(key for key, leader in self._leaders.items() if leader == node)

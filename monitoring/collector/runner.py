@@ -15,6 +15,7 @@ from brokers.adapters.clients import ClientAct
 from brokers.live.watcher import ClusterWatcher
 from brokers.models import Cluster
 from brokers.shared import leases
+from brokers.shared.statistics import total
 from monitoring import heartbeats
 from monitoring.collector import events, lease
 from monitoring.collector.downsampling import Downsampler
@@ -242,4 +243,4 @@ class _DeadLetters:
         if self._keys is None:
             return None
         queues = following.state.queues
-        return sum(queue.messages or 0 for key in self._keys if (queue := queues.get(key)) is not None)
+        return total(queue.messages for key in self._keys if (queue := queues.get(key)) is not None)

@@ -16,13 +16,12 @@ from monitoring.series.block import Grid
 from monitoring.series.building import AGEING, Building, hold, told
 from monitoring.series.latest import Columns
 from monitoring.series.live import (
-    APPLICATION_METRIC,
     CLUSTER,
     drained_of,
+    health_values,
     node_values,
     nodes_values,
     queue_values,
-    repeated,
     summed,
 )
 from monitoring.series.subject import Subject, subject_of_queue
@@ -76,6 +75,8 @@ class Sampler:
         self._programs: dict[str, float] = {}
         self._young: dict[Subject, float] = {}
         self._elections: dict[str, deque[tuple[float, int]]] = {}
+        self._internal: set[Subject] = set()
+        """The console's own queues, which the cluster's number of queues excludes."""
         self._lost = False
         self._summed: dict[str, float] = {}
         self._since: dict[str, float] = {}
@@ -165,6 +166,8 @@ class Sampler:
             self._put(at, Subject("node", name), values)
         drained = drained_of(seen.nodes.values())
         for subject, queue in seen.queues.items():
+            if queue.is_internal:
+                self._internal.add(subject)
             if queue.exclusive and subject not in self._held:
                 self._young[subject] = at
             self._put(at, subject, queue_values(queue, len(self._nodes), drained))
@@ -172,25 +175,25 @@ class Sampler:
             self._grow_up(at, subject)
         if seen.queues or gone or seen.everything or not self._summed:
             self._sum()
-        self._summed |= seen.whole
         for name, since in self._since.items():
             self._summed[name] = told(name, since, at)
-        self._put(at, CLUSTER, {**self._summed, **nodes_values(tuple(self._nodes.values())), **self._extra})
+        self._put(
+            at,
+            CLUSTER,
+            {**self._summed, **seen.whole, **nodes_values(tuple(self._nodes.values())), **self._extra},
+        )
         self.known_at["node"] = self.known_at["queue"] = at
 
     def _sum(self) -> None:
         """As ``live.cluster_values``, but of columns: of 10,000 queues each second."""
         columns = self.columns["queue"]
-        self._summed = {
-            "queues": float(len(columns.known(APPLICATION_METRIC))),
-            "queues_stuck": len(columns) - sum(columns.known("led")),
-        }
-        self._summed |= summed(columns.known)
+        self._summed = summed(columns.known, len(columns) - len(self._internal))
+        self._summed["queues_stuck"] = len(columns) - sum(columns.known("led"))
+        self._since = {}
         for name in AGEING:
             if name in self._summed:
                 # They are held as the moment since which they age: the first of these is the largest age.
                 self._since[name] = min((since for since in columns.known(name) if since > 0), default=0.0)
-        self._summed["redeliver_share"] = repeated(self._summed)
 
     def _put(self, at: int, subject: Subject, values: Values) -> None:
         before = self._held.get(subject, {})
@@ -227,6 +230,7 @@ class Sampler:
         else:
             self._open.pop(subject, None)
         del self._held[subject]
+        self._internal.discard(subject)
         self.columns[subject.kind].drop(subject.name)
         self.stale.add(subject.kind)
 
@@ -274,7 +278,12 @@ class ClusterChanges:
             self._note(Delta(everything=True))
             return Looked(lost=lost)
         nodes, queues = state.nodes.copy(), state.queues | state.internal_queues
-        whole = {**state.rates, "queues_at_risk": float(survival(state).at_risk)}
+        whole = {
+            **state.rates,
+            **health_values(state.health),
+            "queues_at_risk": float(survival(state).at_risk),
+            "queues_without_statistics": float(state.totals.without_statistics),
+        }
         if news.everything:
             found = {_subject(key): queue for key, queue in queues.items()}
             return Looked(nodes, found, whole=whole, everything=True)

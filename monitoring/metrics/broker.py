@@ -108,7 +108,8 @@ def summed_queues(page: Exposition, cluster: str, state: State) -> None:
     for node, values in sums.items():
         labels = {"cluster": cluster, "node": node}
         for figure, value in zip(_SUMMED, values, strict=True):
-            page.sample(RABBITMQ + figure.name, figure.help, value, labels, figure.type)
+            if value is not None:
+                page.sample(RABBITMQ + figure.name, figure.help, value, labels, figure.type)
 
 
 def cluster_figures(page: Exposition, cluster: str, state: State) -> None:
@@ -125,12 +126,22 @@ def cluster_figures(page: Exposition, cluster: str, state: State) -> None:
     )
     for name, (help, _) in _TROUBLES.items():
         page.sample(f"{OURS}{name}", help, found[name], labels)
+    if "oldest" in found:
+        page.sample(
+            f"{OURS}oldest_message_age_seconds",
+            "Age of the oldest message of all queues",
+            found["oldest"],
+            labels,
+        )
     page.sample(
-        f"{OURS}oldest_message_age_seconds",
-        "Age of the oldest message of all queues",
-        found["oldest"],
+        f"{OURS}queues_without_statistics",
+        "Queues that the sums omit because their message counts are unknown",
+        state.totals.without_statistics,
         labels,
     )
+    if state.health is not None:
+        for name, count in state.health.problem_counts().items():
+            page.sample(OURS + name, _HEALTH_HELP[name], count, labels)
 
 
 def queue_info(page: Exposition, cluster: str, chosen: Iterable[Queue], prefix: str) -> None:
@@ -191,6 +202,15 @@ _SUMMED: Final = (
     queues.BYTES,
 )
 
+_HEALTH_HELP: Final = {
+    "shovels_down": "Shovels that are not forwarding messages",
+    "federation_links_down": "Federation links that are not running",
+    "partitioned_nodes": "Running nodes that cannot reach another running node",
+    "vhosts_down": "Virtual hosts that are stopped on a running node",
+    "feature_flags_disabled": "Stable feature flags that are disabled",
+    "health_checks_unreadable": "Health checks that could not be completed",
+}
+
 Trouble = Callable[[Queue, int], float | None]
 _TROUBLES: Final[dict[str, tuple[str, Trouble]]] = {
     "queues_without_leader": (
@@ -207,7 +227,7 @@ _TROUBLES: Final[dict[str, tuple[str, Trouble]]] = {
     ),
     "queues_without_consumers": (
         "Queues with messages that nobody consumes",
-        lambda queue, size: bool(queue.ready) and not queue.consumers,
+        lambda queue, size: bool(queue.ready) and queue.consumers == 0,
     ),
 }
 
@@ -225,13 +245,17 @@ def _running(state: State) -> list[Node]:
     return [node for node in state.nodes.copy().values() if node.running]
 
 
-def _sums(state: State) -> dict[str, list[float]]:
-    sums = {node: [0.0] * len(_SUMMED) for node in (*state.nodes.copy(), NOBODY)}
+def _sums(state: State) -> dict[str, list[float | None]]:
+    """Sum each figure by leader. A sum is None if the node leads queues and none of them reports the figure."""
+    by_leader: dict[str, list[Queue]] = {node: [] for node in (*state.nodes.copy(), NOBODY)}
     for queue in state.queues.copy().values():
-        row = sums.setdefault(queue.leader or NOBODY, [0.0] * len(_SUMMED))
-        for place, figure in enumerate(_SUMMED):
-            row[place] += figure.value(queue) or 0
-    return sums
+        by_leader.setdefault(queue.leader or NOBODY, []).append(queue)
+    return {node: [_sum(figure, led) for figure in _SUMMED] for node, led in by_leader.items()}
+
+
+def _sum(figure: Figure[Queue], led: list[Queue]) -> float | None:
+    known = [value for queue in led if (value := figure.value(queue)) is not None]
+    return sum(known) if known or not led else None
 
 
 def _lag_by_node(state: State) -> dict[str, dict[str, float]]:
@@ -251,4 +275,7 @@ def _troubles(all_queues: tuple[Queue, ...], size: int) -> dict[str, float]:
         name: float(sum(bool(is_so(queue, size)) for queue in all_queues))
         for name, (_, is_so) in _TROUBLES.items()
     }
-    return {**found, "oldest": max((queue.oldest_age or 0.0 for queue in all_queues), default=0.0)}
+    ages = [age for queue in all_queues if (age := queues.oldest_age(queue)) is not None]
+    if ages or not all_queues:
+        found["oldest"] = max(ages, default=0.0)
+    return found

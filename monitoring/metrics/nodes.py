@@ -39,12 +39,12 @@ NODES: Final[Mapping[str, tuple[NodeFigure, ...]]] = {
         NodeFigure(
             "alarms_memory_used_watermark",
             "Is 1 while publishers wait because memory is short",
-            lambda node: "memory" in node.alarms,
+            lambda node: node.has_alarm("memory"),
         ),
         NodeFigure(
             "alarms_free_disk_space_watermark",
             "Is 1 while publishers wait because disk space is short",
-            lambda node: "disk" in node.alarms,
+            lambda node: node.has_alarm("disk"),
         ),
         NodeFigure(
             "alarms_file_descriptor_limit",

@@ -21,6 +21,13 @@ def _head(queue: Queue) -> float | None:
     return None if queue.oldest_age is None else round(time.time() - queue.oldest_age)
 
 
+def oldest_age(queue: Queue) -> float | None:
+    """Return the age of the oldest message in seconds: 0 for an empty queue, None if it is unknown."""
+    if queue.oldest_age is None and 0 in (queue.messages, queue.ready):
+        return 0.0
+    return queue.oldest_age
+
+
 QUEUES: Final[Mapping[str, tuple[QueueFigure, ...]]] = {
     "queue_coarse_metrics": (
         QueueFigure("queue_messages_ready", "Messages ready to be delivered", lambda queue: queue.ready),
@@ -95,9 +102,7 @@ OURS: Final = (
         "For how long a message that comes now waits, at the pace at which others leave; a day at most",
         live.wait,
     ),
-    QueueFigure(
-        "queue_oldest_message_age_seconds", "Age of the oldest message", lambda queue: queue.oldest_age or 0.0
-    ),
+    QueueFigure("queue_oldest_message_age_seconds", "Age of the oldest message", oldest_age),
     *(
         QueueFigure(
             f"queue_messages_{name}_total", f"{help}, since its leader leads", _counted(name), COUNTER

@@ -12,6 +12,7 @@ from typing import Final
 
 from monitoring.models import Rule
 from monitoring.series.buckets import Points
+from monitoring.series.live import LARGEST, SUMMED
 
 NEVER: Final = math.inf
 """Seconds until a limit that, at the present trend, is not reached."""
@@ -31,21 +32,39 @@ _LED_OR_NOT: Final = (
 """What is known of a queue without a leader."""
 _OWN: Final = ("answers", "backup_age", "backup_overdue", "backup_unproven", "archive_lag")
 """What is known of a cluster that does not answer."""
+_OPTIONAL: Final = {
+    "queue": ("oldest_age", "utilisation", "limit_share", "consumers"),
+    "node": ("certificate_days", "elections"),
+    "cluster": (*_OWN, "replica_lag", "replica_lag_bytes", "replica_lag_seconds"),
+}
+"""Metrics that a subject omits when they do not apply, such as the age of the oldest message of an empty queue."""
+_FROM_STATISTICS: Final = frozenset((*SUMMED, *LARGEST)).difference(_LED_OR_NOT)
 
 
 def known(kind: str, values: Mapping[str, float], metric: str) -> bool:
-    """Whether the subject can say something about ``metric`` now: one that is down or leaderless can't.
+    """Return True if the subject has a valid value for ``metric``, or if the metric does not apply to it.
 
-    What it then leaves out of its figures is unknown; what a healthy one leaves out (the age of the oldest
-    message of an empty queue) is not there, and no rule holds for it.
+    Alerts neither fire nor resolve while this is false.
     """
     if kind == "queue":
-        return values.get("led", 1.0) > 0 or metric in _LED_OR_NOT
+        if metric in _LED_OR_NOT:
+            return True
+        is_absent_by_design = metric in _OPTIONAL[kind] and ("depth" in values or "ready" in values)
+        return values.get("led", 1.0) > 0 and (metric in values or is_absent_by_design)
     if kind == "node":
-        return values.get("up", 1.0) > 0 or metric == "up"
-    if kind == "cluster":
-        return values.get("answers", 1.0) > 0 or metric in _OWN
-    return True
+        is_available = values.get("up", 1.0) > 0 or metric == "up"
+    elif kind == "cluster":
+        is_available = (values.get("answers", 1.0) > 0 or metric in _OWN) and not is_lower_bound(
+            values, metric
+        )
+    else:
+        return True
+    return is_available and (metric in values or metric in _OPTIONAL[kind])
+
+
+def is_lower_bound(values: Mapping[str, float], metric: str) -> bool:
+    """Return True if ``metric`` is a cluster total that omits queues without statistics."""
+    return metric in _FROM_STATISTICS and values.get("queues_without_statistics", 0.0) > 0
 
 
 def compared(value: float, comparison: str, threshold: float) -> bool:

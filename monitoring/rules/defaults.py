@@ -186,6 +186,36 @@ _DEFAULTS: Final = (
         said=_("{subject} cannot reach another node directly."),
     ),
     _default(
+        "network-partition", "cluster", "partitioned_nodes", threshold=0, duration=10, keep_firing=30,
+        severity="critical", name=_("Network partition"),
+        description=_("Running RabbitMQ nodes cannot reach each other. Queues stop on the minority side."),
+        said=_("The cluster has a network partition. Nodes that cannot reach a running peer: {value}."),
+    ),
+    _default(
+        "vhost-down", "cluster", "vhosts_down", threshold=0, duration=30, keep_firing=30,
+        severity="critical", name=_("Virtual host down"),
+        description=_("A virtual host is stopped on a running RabbitMQ node, which refuses its clients."),
+        said=_("Virtual hosts that are stopped on a running node: {value}."),
+    ),
+    _default(
+        "shovel-down", "cluster", "shovels_down", threshold=0, duration=30, keep_firing=30,
+        name=_("Shovel down"),
+        description=_("A shovel is terminated, blocked or unable to start. Messages stay in its source queue."),
+        said=_("Shovels that are not forwarding messages: {value}."),
+    ),
+    _default(
+        "federation-link-down", "cluster", "federation_links_down", threshold=0, duration=30, keep_firing=30,
+        name=_("Federation link down"),
+        description=_("A federation link is not running. Messages stay on its upstream."),
+        said=_("Federation links that are not running: {value}."),
+    ),
+    _default(
+        "health-unknown", "cluster", "health_checks_unreadable", threshold=0, duration=2 * MINUTE,
+        keep_firing=30, name=_("Health unknown"),
+        description=_("The console cannot read part of a RabbitMQ cluster's state, so other alerts may not fire."),
+        said=_("Health checks that could not be completed: {value}."),
+    ),
+    _default(
         "clock-skew", "node", "clock_skew", threshold=1, clear_threshold=0.5, duration=30,
         keep_firing=MINUTE, name=_("Clock skew"),
         description=_("A node's clock is off: times of life, "

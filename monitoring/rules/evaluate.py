@@ -9,7 +9,7 @@ from typing import NamedTuple
 from brokers.shared.name_pattern import named
 from monitoring.models import Rule
 from monitoring.rules.backlog import Backlog, backlog
-from monitoring.rules.condition import NEVER, holds, known, limit_of, measure, only
+from monitoring.rules.condition import NEVER, holds, is_lower_bound, known, limit_of, measure, only
 from monitoring.series.buckets import Points
 
 Values = Mapping[str, float]
@@ -90,6 +90,11 @@ def _otherwise(rule: Rule, subject: str, subjects: Mapping[str, Values], hidden:
     unseen = rule.metric in hidden and rule.metric not in values
     if unseen or not known(rule.subject_kind, values, rule.metric):
         return Finding(subject, None, None)
+    if rule.only_metric and not known(rule.subject_kind, values, rule.only_metric):
+        # The second condition is unknown, so only the first one can end the alert.
+        value = values.get(rule.metric)
+        if rule.looks_back or (value is not None and holds(rule, value, firing=True)):
+            return Finding(subject, None, None)
     return Finding(subject, None if rule.looks_back else values.get(rule.metric), False)
 
 
@@ -105,7 +110,11 @@ def _thresholds(rule: Rule, subjects: Mapping[str, Values], opened: Open) -> Ite
             holds(rule, value, firing)
             and only(rule, values)
             and matches(subject)
-            and known(rule.subject_kind, values, metric)
+            # A lower bound above the threshold proves that the total is above it, too.
+            and (
+                known(rule.subject_kind, values, metric)
+                or (rule.comparison == "above" and is_lower_bound(values, metric))
+            )
         ):
             yield subject, Finding(subject, value, True)
 

@@ -102,7 +102,8 @@ def explains(cause: Member, effect: Member) -> bool:
             if effect.subject_kind == "console":
                 return _carried(effect)
             return effect.subject_kind == "queue" or (
-                effect.subject_kind == "cluster" and effect.metric not in ("answers", "quorum")
+                effect.subject_kind == "cluster"
+                and effect.metric not in ("answers", "quorum", "partitioned_nodes")
             )
         case "node", "up":
             if effect.subject_kind == "node":

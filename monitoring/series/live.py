@@ -10,6 +10,7 @@ from typing import Final
 
 from brokers.adapters.base import Node, Queue
 from brokers.adapters.fault_domains import FaultDomains, voting_nodes, wanted_replicas
+from brokers.adapters.health import Health
 from monitoring.series.subject import Subject, subject_of_queue
 
 Values = dict[str, float]
@@ -24,14 +25,17 @@ LARGEST: Final = ("oldest_age", "replica_lag", "replica_lag_bytes", "replica_lag
 """Those whose largest is the cluster's."""
 LONGEST: Final = 86_400.0
 """Seconds that a message waits at most, as told: where nobody takes any, it waits for ever."""
-_TOLD_OR_NOT: Final = ("confirm_rate", "dead_letter_rate", "expire_rate", "drop_rate")
-"""Rates that some kinds of clusters don't tell."""
-APPLICATION_METRIC: Final = "publish_rate"
-"""A metric that every queue has, except the console's own."""
+_QUEUE_METRICS: Final = {
+    **{name: name for name in SUMMED if name != "replicas_missing"},
+    "depth": "messages",
+    "oldest_age": "oldest_age",
+    "utilisation": "consumer_utilisation",
+}
+"""The attribute of ``Queue`` that holds each metric."""
 
 
 def values(
-    nodes: Sequence[Node], queues: Collection[Queue], lost: str | None = None
+    nodes: Sequence[Node], queues: Collection[Queue], lost: str | None = None, health: Health | None = None
 ) -> dict[Subject, Values]:
     """All subjects' figures. A figure that is not known is absent, and so is all but ``answers`` when ``lost``."""
     if lost is not None:
@@ -43,11 +47,19 @@ def values(
         for queue in queues
     }
     at_risk = float(sum(map(FaultDomains(nodes).at_risk, map(voting_nodes, queues))))
-    return {
-        CLUSTER: {**cluster_values(nodes, of_queues.values()), "queues_at_risk": at_risk},
-        **found,
-        **of_queues,
+    application_queues = [queue for queue in queues if not queue.is_internal]
+    cluster = {
+        **cluster_values(nodes, of_queues.values(), len(application_queues)),
+        **health_values(health),
+        "queues_at_risk": at_risk,
+        "queues_without_statistics": float(sum(queue.lacks_statistics for queue in application_queues)),
     }
+    return {CLUSTER: cluster, **found, **of_queues}
+
+
+def health_values(health: Health | None) -> Values:
+    """Return the cluster's metrics that come from its health checks."""
+    return {} if health is None else {name: float(count) for name, count in health.problem_counts().items()}
 
 
 def drained_of(nodes: Iterable[Node]) -> frozenset[str]:
@@ -62,25 +74,15 @@ def queue_values(queue: Queue, nodes: int, drained: Container[str] = ()) -> Valu
         health |= _replica_values(queue, nodes, drained)
     if queue.is_internal:
         return health  # Its traffic must not count toward the cluster's totals.
-    found = {
-        "publish_rate": queue.publish_rate,
-        "deliver_rate": queue.deliver_rate,
-        "ack_rate": queue.ack_rate,
-        "redeliver_rate": queue.redeliver_rate,
-        "consumers": float(queue.consumers),
-        **health,
+    found = health | {
+        name: float(value)
+        for name, field in _QUEUE_METRICS.items()
+        if (value := getattr(queue, field)) is not None
     }
-    if queue.type == "stream" and not queue.consumers:
+    if queue.type == "stream" and queue.consumers == 0:
         # It is kept to be read at any time: that nobody does just now is not to be alerted of.
         del found["consumers"]
-    found["redeliver_share"] = repeated(found)
-    counts = {"ready": queue.ready, "unacked": queue.unacked, "depth": queue.messages}
-    found |= {name: float(count) for name, count in counts.items() if count is not None}
-    found |= {name: rate for name in _TOLD_OR_NOT if (rate := getattr(queue, name)) is not None}
-    if queue.oldest_age is not None:
-        found["oldest_age"] = queue.oldest_age
-    if queue.consumer_utilisation is not None:
-        found["utilisation"] = queue.consumer_utilisation
+    found |= _redeliver_share(found)
     if (full := limit_share(queue)) is not None:
         found["limit_share"] = full
     if (seconds := wait(queue)) is not None:
@@ -95,10 +97,12 @@ def wait(queue: Queue) -> float | None:
     """
     if queue.ready is None:
         return None
-    # Consumers that acknowledge nothing are told by deliveries alone.
-    taken = max(queue.ack_rate, queue.deliver_rate - queue.redeliver_rate) + (queue.expire_rate or 0.0)
     if not queue.ready:
         return 0.0
+    if queue.ack_rate is None or queue.deliver_rate is None or queue.redeliver_rate is None:
+        return None
+    # Consumers that acknowledge nothing are told by deliveries alone.
+    taken = max(queue.ack_rate, queue.deliver_rate - queue.redeliver_rate) + (queue.expire_rate or 0.0)
     return min(LONGEST, queue.ready / taken) if taken > 0 else LONGEST
 
 
@@ -154,7 +158,8 @@ def node_values(node: Node) -> Values:
         "clock_skew": None if node.clock_skew is None else abs(node.clock_skew),
     }
     found |= {name: float(value) for name, value in plain.items() if value is not None}
-    found["alarm"] = float(bool(node.alarms))
+    if node.has_alarm("memory") is not None:
+        found["alarm"] = float(bool(node.alarms))
     if node.memory is not None and node.memory_limit:
         found["memory_share"] = node.memory / node.memory_limit
     if node.files is not None and node.files_limit:
@@ -165,35 +170,40 @@ def node_values(node: Node) -> Values:
     return found
 
 
-def cluster_values(nodes: Sequence[Node], queues: Iterable[Mapping[str, float]]) -> Values:
-    """The whole cluster's figures, from its nodes and its queues' figures."""
+def cluster_values(nodes: Sequence[Node], queues: Iterable[Mapping[str, float]], count: int) -> Values:
+    """Return the cluster's metrics from its nodes and its queues' metrics. ``count`` excludes internal queues."""
     all_of = list(queues)
-    found = {
+    return {
         **nodes_values(nodes),
-        "queues": float(sum(APPLICATION_METRIC in one for one in all_of)),
         "queues_stuck": float(sum(1 for one in all_of if not one["led"])),
+        **summed(lambda name: [one[name] for one in all_of if name in one], count),
     }
-    found |= summed(lambda name: [one[name] for one in all_of if name in one])
-    found["redeliver_share"] = repeated(found)
-    return found
 
 
-def summed(known: Callable[[str], Sequence[float]]) -> Values:
-    """The cluster's figures that are its queues' sum or largest. ``known`` gives a figure of all that have it.
+def summed(known: Callable[[str], Sequence[float]], count: int) -> Values:
+    """Return the sums and maximums over ``count`` queues. ``known`` returns the known values of a metric.
 
-    What the queues would tell, if this kind of cluster did, is absent rather than 0.
+    A metric that no queue reports is omitted.
     """
-    some, found = bool(known("depth")), {}
+    found = {"queues": float(count)}
+    has_statistics = not count or bool(known("depth"))
     for name in SUMMED:
         values = known(name)
-        if values or not some or name not in _TOLD_OR_NOT:
+        # Streams have no ready messages and omit a consumer count of 0; classic queues have no replicas.
+        is_zero = name == "replicas_missing" or (has_statistics and name in ("ready", "consumers"))
+        if values or not count or is_zero:
             found[name] = float(sum(values))
     copies = bool(known("replicas_missing"))
     for name in LARGEST:
         values = known(name)
-        if values or not copies or name == "oldest_age":
+        if values or (has_statistics if name == "oldest_age" else not copies):
             found[name] = max(values, default=0.0)
-    return found
+    return found | _redeliver_share(found)
+
+
+def _redeliver_share(values: Mapping[str, float]) -> Values:
+    is_known = values.keys() >= {"deliver_rate", "redeliver_rate", "ack_rate"}
+    return {"redeliver_share": repeated(values)} if is_known else {}
 
 
 def repeated(values: Mapping[str, float]) -> float:

@@ -100,6 +100,13 @@ _METRICS: Final = (
     Metric(68, "backup_unproven", _("Backup unproven"), "seconds", _CLUSTER, ages=True),
     Metric(69, "archive_lag", _("Archive behind"), "seconds", _CLUSTER, ages=True),
     Metric(70, "queues_at_risk", _("Queues that stop with one machine or zone"), "count", _CLUSTER),
+    Metric(71, "shovels_down", _("Shovels down"), "count", _CLUSTER),
+    Metric(72, "federation_links_down", _("Federation links down"), "count", _CLUSTER),
+    Metric(73, "partitioned_nodes", _("Partitioned nodes"), "count", _CLUSTER),
+    Metric(74, "vhosts_down", _("Virtual hosts down"), "count", _CLUSTER),
+    Metric(75, "feature_flags_disabled", _("Disabled feature flags"), "count", _CLUSTER),
+    Metric(76, "health_checks_unreadable", _("Incomplete health checks"), "count", _CLUSTER),
+    Metric(77, "queues_without_statistics", _("Queues without statistics"), "count", _CLUSTER),
     Metric(80, "silent", _("Silent"), "seconds", ("console",)),
 )
 

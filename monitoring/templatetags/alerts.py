@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 from zoneinfo import ZoneInfo
 
 from django import template
+from django.core.cache import cache
 from django.urls import reverse
 from django.utils import timezone
 from django.utils.formats import date_format
@@ -16,10 +17,12 @@ from django.utils.translation import gettext as _
 
 from brokers.live.charts import Annotation, Chart
 from brokers.live.page import Page
+from brokers.live.problems import Problem, find_problems
 from brokers.live.state import State
 from brokers.live.table import PAGE_SIZE
 from brokers.models import Cluster
 from brokers.views.overview import Remedy
+from monitoring.alerting.evaluation import is_overdue
 from monitoring.alerting.wording import sentence
 from monitoring.models import Alert, MaintenanceWindow, Rule
 from monitoring.models.alerts import Quiet, Severity, SubjectKind
@@ -38,6 +41,7 @@ TONES: Final = {Severity.CRITICAL: "bad", Severity.WARNING: "warn", Severity.INF
 MARKS: Final = {"bad": "■", "warn": "▲", "plain": "●"}
 SHOWN: Final = 6
 LISTED: Final = 12
+OVERDUE_CACHE_S: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +67,9 @@ class Wrong:
     count: int
     """Of all that are neither silenced nor for information only."""
     severity: str
-    """Of the worst of these; empty when all is well."""
+    """Of the worst of these; empty if there is none."""
+    problems: Sequence[Problem]
+    """All is well only if ``severity`` and this are both empty."""
 
 
 @register.filter
@@ -155,7 +161,17 @@ def wrong(context: template.Context, cluster: Cluster, state: State) -> Wrong:
         if cause.alert.severity != Severity.INFO and (not cause.alert.silenced or _key(cause) in now)
     ]
     worst = next((one for one in (Severity.CRITICAL, Severity.WARNING) if one in severities), "")
-    return Wrong(found[:SHOWN], max(0, len(found) - SHOWN), len(severities), worst)
+    problems = [*find_problems(state), *_evaluation_problems()]
+    return Wrong(found[:SHOWN], max(0, len(found) - SHOWN), len(severities), worst, problems)
+
+
+def _evaluation_problems() -> list[Problem]:
+    """Report that alert evaluation has stopped: the absence of alerts then means nothing."""
+    if cache.get_or_set("alert-evaluation-is-overdue", is_overdue, OVERDUE_CACHE_S):
+        return [
+            Problem(_("Alert rules are not being evaluated. Check the worker and the watcher."), "alerts")
+        ]
+    return []
 
 
 def _key(cause: alerts_chosen.AlertGroup) -> tuple[str, str]:

@@ -36,6 +36,7 @@ _NODES: Final = _Way(_("Nodes"), "nodes")
 _SPREAD: Final = _Way(_("Spread replicas…"), "spread-replicas", act=True)
 _BACKUPS: Final = _Way(_("Backups"), "backups")
 _LARGEST: Final = _Way(_("Largest queues"), "queues", query="?sort=-messages")
+_LINKS: Final = _Way(_("Shovels and federation"), "links")
 _LAG: Final = _Way(_("Lag"), "lag")
 
 _WAYS: Final = {
@@ -73,6 +74,11 @@ _WAYS: Final = {
     "fsync-slow": (_NODE, _Way(_("Drain…"), "node-drain", of_subject=True, act=True)),
     "clock-skew": (_NODE,),
     "link-broken": (_NODE,),
+    "network-partition": (_NODES,),
+    "vhost-down": (_NODES,),
+    "shovel-down": (_LINKS,),
+    "federation-link-down": (_LINKS,),
+    "health-unknown": (_NODES,),
     "notifications-stuck": (_Way(_("All channels"), "alert-channels"),),
 }
 """By a rule's slug."""

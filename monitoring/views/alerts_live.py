@@ -21,6 +21,8 @@ from monitoring.views.alerts_chosen import AlertGroup
 
 MOST: Final = 20
 """Queues that are looked at. Where there are more, their alerts will name them."""
+IMMEDIATE_WARNINGS: Final = ("shovel-down", "federation-link-down", "health-unknown")
+"""Rules that the overview shows before their alerts fire, as it does with the critical ones."""
 
 
 def _is_stuck(queue: Queue) -> bool:
@@ -33,12 +35,12 @@ STUCK: Final = Choice("stuck", (_is_stuck,))
 def find(cluster: Cluster, state: State) -> list[AlertGroup]:
     """What is wrong, with what that explains, as alerts that are in no database."""
     queues = [*state.ranking.all(STUCK)[:MOST], *filter(_is_stuck, state.internal_queues.values())]
-    figures = by_kind(values(tuple(state.nodes.copy().values()), queues, state.lost))
+    figures = by_kind(values(tuple(state.nodes.copy().values()), queues, state.lost, state.health))
     seen = Seen(time.time(), state.lost is None, figures)
     found = [
         _alert(cluster, default.rule, finding)
         for default in DEFAULTS.values()
-        if default.rule.severity == Severity.CRITICAL
+        if default.rule.severity == Severity.CRITICAL or default.rule.slug in IMMEDIATE_WARNINGS
         for finding in evaluate(default.rule, seen, Open(), lambda rule, names: {})
     ]
     explained = causes(

@@ -17,6 +17,7 @@ from brokers.models import Cluster, Operation
 from brokers.operations import KINDS, edited_queue, operations_of, requirements_of, runner, worker
 from brokers.operations.base import Kind, LongKind, Plan
 from brokers.operations.parameters import optional, read, schema_of
+from brokers.shared.statistics import total
 from mqconsole.api.base import ApiError, ApiView, reply
 from mqconsole.people.models import ApiToken
 from mqconsole.people.roles import SEE
@@ -106,8 +107,8 @@ class ClusterDetailView(ApiView):
             "nodes": len(found.nodes),
             "nodes_running": sum(node.running for node in found.nodes),
             "queues": len(found.application_queues),
-            "ready": sum(queue.ready or 0 for queue in found.application_queues),
-            "unacked": sum(queue.unacked or 0 for queue in found.application_queues),
+            "ready": total(queue.ready for queue in found.application_queues if queue.type != "stream"),
+            "unacked": total(queue.unacked for queue in found.application_queues),
         }
         return reply({**_cluster(row), **figures})
 
@@ -117,7 +118,7 @@ class NodesApiView(ApiView):
 
     def get(self, request: HttpRequest, cluster: str) -> HttpResponse:
         found = self.cluster(cluster).adapter().snapshot()
-        return reply({"nodes": [asdict(node) for node in found.nodes]})
+        return reply({"nodes": [{**asdict(node), "status": node.status} for node in found.nodes]})
 
 
 class QueuesApiView(ApiView):

@@ -129,7 +129,7 @@
       const series = [...svg.querySelectorAll("polyline")].map((line) => ({
         name: line.dataset.name,
         css: line.getAttribute("class").replace("line ", ""),
-        values: line.dataset.values.split(" ").map(Number),
+        values: line.dataset.values.split(" ").map((value) => (value === "nan" ? null : Number(value))),
       }));
       const marks = [...svg.querySelectorAll("a[data-at]")].map((a) => ({
         at: Number(a.dataset.at),

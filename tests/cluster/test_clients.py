@@ -65,8 +65,8 @@ def test_clients_of_all_nodes_are_listed_filtered_and_paged(cluster: Cluster, po
         )
         assert (second.state, second.tls, second.mechanism) == ("running", False, "PLAIN")
         assert second.peer.startswith("127.0.0.1:")
-        assert second.received_bytes > 0
-        assert second.sent_bytes > 0
+        assert second.received_bytes
+        assert second.sent_bytes
         assert port.clients().connections(Query(node="node3", search="lister")).total == 1
         assert port.clients().connections(Query(user="nobody")).total == 0
         assert port.clients().connections(Query(vhost="/", state="blocked")).total == 0
@@ -131,7 +131,7 @@ def test_rates_are_measured_for_who_looks(cluster: Cluster, port: EmbeddedCluste
                 busy.basic_publish("", "rated", b"x" * 100)
             connection.process_data_events(0)
             row = port.clients().connections(Query(search="busy")).rows[0]
-            return row if row.publish_rate > 0 and row.receive_rate > 100 else None
+            return row if row.publish_rate and (row.receive_rate or 0) > 100 else None
 
         cluster.wait_for(rated, "the rates show")
 

@@ -185,13 +185,16 @@ def test_replicas_come_and_go(cluster: Cluster, port: EmbeddedCluster) -> None:
 def test_usage(cluster: Cluster, port: EmbeddedCluster) -> None:
     with channel_on(cluster, "node3"):
         usage = port.node_control().usage("node3")
+    assert usage.memory
     assert usage.memory > 10 << 20
     assert sum(usage.memory_parts.values()) == usage.memory
-    assert usage.memory_limit > 0
+    assert usage.memory_limit
+    assert usage.files
+    assert usage.files_limit
     assert usage.files > 5
     assert usage.files_limit > usage.files
     assert usage.syncs
-    assert usage.connections >= 1
+    assert usage.connections
     assert set(usage.peers) == {"node1", "node2"}
     assert all(heard is not None for heard in usage.peers.values())
     row = next(node for node in port.snapshot().nodes if node.name == "node3")

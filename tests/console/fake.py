@@ -20,6 +20,7 @@ from brokers.adapters.base import (
     Replica,
     Transfer,
 )
+from brokers.adapters.health import Health
 from tests.console.fake_administration import FakeAdministration
 from tests.console.fake_clients import FakeClients
 from tests.console.fake_messages import FakeMessages
@@ -65,6 +66,7 @@ class FakeCluster(Cluster):
         self.nodes = {n: node(n) for n in (1, 2, 3)}
         self.queues: dict[QueueKey, Queue] = {queue.key: queue for queue in queues}
         self.lost: str | None = None
+        self.health_report: Health | None = None
         self.transfers: list[tuple[str, str, str | None]] = []
         self.fails: Exception | None = None
         self._clients = FakeClients(self._answer)
@@ -85,7 +87,11 @@ class FakeCluster(Cluster):
             queues=tuple(self.queues.values()),
             cluster_name=self.name,
             answered_by="node1",
+            health=self.health_report,
         )
+
+    def health(self) -> Health | None:
+        return self.health_report
 
     def queue(self, vhost: str, name: str) -> Queue:
         self._answer()
@@ -141,7 +147,7 @@ class FakeCluster(Cluster):
         nodes = [thing for thing in things if isinstance(thing, Node)]
         self.queues.update({queue.key: queue for queue in queues})
         self.nodes.update({node.id: node for node in nodes})
-        self._tell(Change(nodes=nodes, queues=queues))
+        self._tell(Change(nodes=nodes, queues=queues, health=self.health_report))
 
     def drop(self, key: QueueKey) -> None:
         """Remove a queue."""

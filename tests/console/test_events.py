@@ -61,7 +61,7 @@ def test_a_node_that_died_and_came_back_is_told_with_its_fail_over(row: Cluster,
         events.note(row, queues.values(), (), outages.follow(now - 2, queues))
     assert [event.text for event in row.events.causes()] == [
         "node2 runs again, after 27 s.",
-        "node2 stopped. 2 queues got new leaders, after 310 ms at most.",
+        "node2 went down or became unreachable. 2 queues got new leaders, after 310 ms at most.",
     ]
     assert row.events.filter(subject="a", node="node2").exists()
     page = viewer.get(f"/clusters/local/events/?at={now - 40:.0f}").content.decode()

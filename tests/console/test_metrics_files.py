@@ -19,6 +19,7 @@ from django.test import Client
 from django.urls import reverse
 from prometheus_client.parser import text_string_to_metric_families
 
+from brokers.adapters.health import Health
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.metrics import pages
@@ -78,6 +79,7 @@ def texts(busy: FakeCluster, row: Cluster) -> list[str]:
             cluster=row, kind=kind, at=time.time(), names=columns.pack_names(), data=columns.pack()
         )
     heartbeats.beat(heartbeats.BEAT)
+    busy.health_report = Health()
     client = connection(1)
     busy.clients().add(client, channel(client))
     families = "&".join(f"family={family}" for family in pages.FAMILIES)

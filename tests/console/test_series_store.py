@@ -213,6 +213,7 @@ def test_the_clusters_figures_are_those_of_its_queues(row: Cluster) -> None:
     collecting.write(at)
     live = values(tuple(NODES.values()), queues.values())[CLUSTER]
     del live["queues_at_risk"]  # it comes with each look, and is no sum of the queues' figures
+    del live["queues_without_statistics"]  # The same applies.
     del live["oldest_age"]  # those of queues that are not looked at grow
     assert live.items() <= store.latest(row.pk, "cluster").values[""].items()
 

@@ -38,7 +38,7 @@ def test_its_nodes_are_seen(rabbit: RabbitCluster, cluster: Cluster) -> None:
     assert node.version
     assert (sum(one.leaders or 0 for one in found.nodes), node.alarms) == (len(found.queues), ())
     usage = cluster.node_control().usage(node.name)
-    assert 0 < usage.memory < usage.memory_limit
+    assert 0 < (usage.memory or 0) < (usage.memory_limit or 0)
     assert usage.memory_parts
     with pytest.raises(Refused, match="rabbitmq-upgrade drain"):
         cluster.node_control().drain(node.name)
@@ -85,7 +85,7 @@ def test_a_message_for_two_queues_is_published_once(cluster: Cluster, channel: B
     def told() -> Change | None:
         channel.basic_publish("amq.fanout", "", b"")
         found = cluster.snapshot()
-        copies = sum(queue.publish_rate for queue in found.queues)
+        copies = sum(queue.publish_rate or 0.0 for queue in found.queues)
         return found if copies > found.rates["publish_rate"] > 0 < found.rates["confirm_rate"] else None
 
     until(told, "less is published and confirmed than comes into queues")

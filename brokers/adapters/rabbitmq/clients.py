@@ -7,25 +7,32 @@ figures; of those that share one it is known only how long the channel has stood
 from __future__ import annotations
 
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
+from brokers.adapters.base import NotFound, Refused
 from brokers.adapters.clients import Channel, Client, Clients, Connection, ConnectionState, Consumer
 from brokers.adapters.listing import ALL, Listing, Query, listed
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.model import Row
+from brokers.adapters.rabbitmq.protocols import AMQP_1_0, is_channelless, protocol_of
 from brokers.adapters.rabbitmq.releases import READS_LATIN_1, version_of
-from brokers.adapters.rabbitmq.rows import rate
+from brokers.adapters.rabbitmq.rows import message_rate, rate
+from brokers.shared.statistics import total
+from brokers.shared.translatable import gettext as _
 
 REASON_BYTES: Final = 200
 """Of the reason that a client is told; AMQP has room for 255, RabbitMQ's own words included."""
+MAX_SESSION_REQUESTS: Final = 50
+"""The number of AMQP 1.0 connections whose links are read for one list. Each takes a request."""
 _CONNECTION: Final = (
     "name,node,user,vhost,peer_host,peer_port,state,ssl,auth_mechanism,timeout,connected_at,channels,recv_oct,send_oct,"
     "recv_oct_details.rate,send_oct_details.rate,client_properties.connection_name,client_properties.product,"
-    "client_properties.version,client_properties.platform,user_provided_name"
+    "client_properties.version,client_properties.platform,user_provided_name,protocol,container_id,"
+    "client_properties.client_id"
 )
 _CHANNEL: Final = (
     "name,number,node,user,vhost,connection_details,prefetch_count,global_prefetch_count,consumer_count,"
@@ -49,11 +56,14 @@ class RabbitMQClients(Clients):
 
     def connections(self, query: Query = ALL) -> Listing[Connection]:
         rows = self._get("connections", columns=_CONNECTION)
-        channels = self._get("channels", columns=_CHANNEL)
+        try:
+            channels = self._get("channels", columns=_CHANNEL)
+        except Refused:  # Statistics are disabled. The connections are still listed, with unknown values.
+            channels = []
         with understood():
             its = _by_connection(_channels(channels))
             found = [_connection(row, its.get(row["name"], ())) for row in rows]
-        found.sort(key=lambda row: (row.node, row.connected_at))
+        found.sort(key=lambda row: (row.node, row.connected_at or 0.0))
         # It counts by channel and exchange only where its rates_mode is "detailed".
         return listed(found, replace(query, queue=""))
 
@@ -66,25 +76,68 @@ class RabbitMQClients(Clients):
         within = ("vhosts", query.vhost) if query.vhost else ()
         rows = self._get("consumers", *within[1:])
         channels = self._get(*within, "channels", columns=_CHANNEL)
-        names = self._get(
-            *within, "connections", columns="name,client_properties.connection_name,user_provided_name"
-        )
+        connections = self._get(*within, "connections", columns=_CONNECTION)
         with understood():
-            named = {row["name"]: _name(row) for row in names}
-            return listed(_consumers(rows, channels, named), query)
+            rows = [row for row in rows if query.queue in ("", row["queue"]["name"])]
+            consumers = _consumers(rows, channels, {row["name"]: row for row in connections})
+            anonymous = [row for row in rows if not row.get("channel_details")]
+            return listed([*consumers, *self._amqp10_consumers(anonymous, connections)], query)
 
     def client(self, connection: str) -> Client:
         row = self._get("connections", connection, columns=_CONNECTION)
-        channels = self._get("connections", connection, "channels", columns=_CHANNEL)
         with understood():
-            consumers = self._get("consumers", row["vhost"])
-            own = [one for one in consumers if _at(one)[0] == connection]
-            parsed = _channels(channels)
-            return Client(
-                _connection(row, parsed),
-                tuple(parsed),
-                tuple(_consumers(own, channels, {connection: _name(row)})),
-            )
+            if (
+                "node" not in row
+            ):  # With statistics disabled, only the list has more than the connection's name.
+                for listed_row in self._get("connections", columns=_CONNECTION):
+                    if listed_row["name"] == connection:
+                        return Client(_connection(listed_row, ()), (), ())
+                raise NotFound(_("The connection %s is closed.") % connection)
+        channel_rows = self._get("connections", connection, "channels", columns=_CHANNEL)
+        with understood():
+            own = [one for one in self._get("consumers", row["vhost"]) if _at(one)[0] == connection]
+            channels = _channels(channel_rows)
+            details = _connection(row, channels)
+            consumers = _consumers(own, channel_rows, {connection: row})
+            links = self._read_links(row) if AMQP_1_0 in details.protocol and not channels else None
+            consumers += links or ()
+            # An empty list proves nothing for MQTT: QoS 0 subscriptions have no consumer.
+            if details.consumers is None and (consumers or links is not None):
+                details = replace(details, consumers=len(consumers))
+            return Client(details, tuple(channels), tuple(consumers))
+
+    def _amqp10_consumers(self, anonymous: Sequence[Row], connections: Sequence[Row]) -> list[Consumer]:
+        """Identify the rows of ``/api/consumers`` that name no connection, by the links of AMQP 1.0 sessions."""
+        vhosts = {row["queue"]["vhost"] for row in anonymous}
+        candidates = [row for row in connections if AMQP_1_0 in protocol_of(row) and row["vhost"] in vhosts]
+        links: dict[tuple[str, str, str], list[Consumer]] = defaultdict(list)
+        unread = Counter(row["vhost"] for row in candidates)
+        for connection in candidates[:MAX_SESSION_REQUESTS]:
+            if (own := self._read_links(connection)) is not None:
+                unread[connection["vhost"]] -= 1
+                for link in own:
+                    links[link.vhost, link.queue, link.tag].append(link)
+        consumers = []
+        for number, row in enumerate(anonymous):
+            consumer = replace(_consumer(row, None, None, {}), channel=number, protocol=AMQP_1_0)
+            if matches := links[consumer.vhost, consumer.queue, consumer.tag]:
+                # A tag is unique only within its session, so equal tags cannot be assigned their own state.
+                consumers.append(replace(matches.pop(), active=consumer.active, priority=consumer.priority))
+            elif unread[consumer.vhost]:  # Otherwise the row belongs to a channel that has just closed.
+                consumers.append(consumer)
+        return consumers
+
+    def _read_links(self, connection: Row) -> list[Consumer] | None:
+        """Return the consumers of an AMQP 1.0 connection, or None if RabbitMQ does not list its sessions."""
+        try:
+            sessions = self._get("connections", connection["name"], "sessions")
+        except (NotFound, Refused):  # The release is older than 4.1, or the connection has closed.
+            return None
+        return [
+            _link_consumer(connection, session, link)
+            for session in sessions
+            for link in session["outgoing_links"]
+        ]
 
     def close(self, connection: str, reason: str) -> None:
         told = " ".join(reason.split()).encode()[:REASON_BYTES].decode(errors="ignore")
@@ -96,6 +149,8 @@ class RabbitMQClients(Clients):
 
 def _connection(row: Row, its: Sequence[Channel]) -> Connection:
     client = row.get("client_properties") or {}
+    protocol, channels = protocol_of(row), row.get("channels", len(its) or None)
+    is_counted = bool(its) or (channels == 0 and not is_channelless(protocol))
     return Connection(
         id=row["name"],
         node=row["node"],
@@ -109,18 +164,19 @@ def _connection(row: Row, its: Sequence[Channel]) -> Connection:
         platform=str(client.get("platform") or ""),
         tls=bool(row.get("ssl")),
         mechanism=row.get("auth_mechanism") or "",
-        heartbeat=row.get("timeout") or 0,
-        connected_at=(row.get("connected_at") or 0) / 1000,
-        channels=row.get("channels") or len(its),
-        consumers=sum(one.consumers for one in its),
-        unacked=sum(one.unacked for one in its),
-        received_bytes=row.get("recv_oct") or 0,
-        sent_bytes=row.get("send_oct") or 0,
+        heartbeat=row.get("timeout"),
+        connected_at=row["connected_at"] / 1000 if row.get("connected_at") else None,
+        channels=channels,
+        consumers=total(one.consumers for one in its) if is_counted else None,
+        unacked=total(one.unacked for one in its) if is_counted else None,
+        received_bytes=row.get("recv_oct"),
+        sent_bytes=row.get("send_oct"),
         receive_rate=rate(row, "recv_oct"),
         send_rate=rate(row, "send_oct"),
-        publish_rate=sum(one.publish_rate for one in its),
-        deliver_rate=sum(one.deliver_rate for one in its),
-        ack_rate=sum(one.ack_rate for one in its),
+        publish_rate=total(one.publish_rate for one in its) if is_counted else None,
+        deliver_rate=total(one.deliver_rate for one in its) if is_counted else None,
+        ack_rate=total(one.ack_rate for one in its) if is_counted else None,
+        protocol=protocol,
     )
 
 
@@ -132,6 +188,7 @@ def _channels(rows: Iterable[Row]) -> list[Channel]:
 
 def _channel(row: Row) -> Channel:
     connection, stats = row["connection_details"], row.get("message_stats") or {}
+    has_statistics = "consumer_count" in row
     return Channel(
         connection=connection["name"],
         number=row["number"],
@@ -139,48 +196,50 @@ def _channel(row: Row) -> Channel:
         user=row.get("user") or "",
         vhost=row.get("vhost") or "",
         peer=_peer(connection),
-        prefetch=row.get("prefetch_count") or 0,
+        prefetch=row.get("prefetch_count"),
         shared_prefetch=row.get("global_prefetch_count") or 0,
-        consumers=row.get("consumer_count") or 0,
-        unacked=row.get("messages_unacknowledged") or 0,
-        unconfirmed=row.get("messages_unconfirmed") or 0,
+        consumers=row.get("consumer_count"),
+        unacked=row.get("messages_unacknowledged"),
+        unconfirmed=row.get("messages_unconfirmed"),
         confirms=bool(row.get("confirm")),
         transactional=bool(row.get("transactional")),
-        published=stats.get("publish", 0),
-        delivered=stats.get("deliver_get", 0),
-        acked=stats.get("ack", 0),
-        publish_rate=rate(stats, "publish"),
-        deliver_rate=rate(stats, "deliver_get"),
-        ack_rate=rate(stats, "ack"),
+        published=stats.get("publish", 0) if has_statistics else None,
+        delivered=stats.get("deliver_get", 0) if has_statistics else None,
+        acked=stats.get("ack", 0) if has_statistics else None,
+        publish_rate=message_rate(stats, "publish") if has_statistics else None,
+        deliver_rate=message_rate(stats, "deliver_get") if has_statistics else None,
+        ack_rate=message_rate(stats, "ack") if has_statistics else None,
     )
 
 
-def _consumers(rows: Iterable[Row], channels: Sequence[Row], names: Mapping[str, str]) -> list[Consumer]:
-    """``names``: what the connections call themselves."""
+def _consumers(
+    rows: Iterable[Row], channels: Sequence[Row], connections: Mapping[str, Row]
+) -> list[Consumer]:
+    """Parse the rows that name their connection. ``connections`` holds the connections' rows by name."""
     known = {(one.connection, one.number): one for one in _channels(channels)}
     idle = {(_connection_of(row), row["number"]): _idle(row) for row in channels}
-    # A consumer whose channel has just gone has no details.
     return [
-        _consumer(row, known.get(_at(row)), idle.get(_at(row)), names.get(_at(row)[0], ""))
+        _consumer(row, known.get(_at(row)), idle.get(_at(row)), connections.get(_at(row)[0], {}))
         for row in rows
         if row.get("channel_details")
     ]
 
 
-def _consumer(row: Row, channel: Channel | None, idle: float | None, name: str) -> Consumer:
+def _consumer(row: Row, channel: Channel | None, idle: float | None, connection: Row) -> Consumer:
     """``idle``: seconds since anything happened on its channel, None while something does."""
-    where, no_ack = row["channel_details"], not row.get("ack_required", True)
-    holds = channel is not None and channel.unacked > 0 and not no_ack
+    where, no_ack = row.get("channel_details") or {}, not row.get("ack_required", True)
+    holds = channel is not None and bool(channel.unacked) and not no_ack
     consumer = Consumer(
-        connection=where["connection_name"],
-        channel=where["number"],
+        connection=where.get("connection_name", ""),
+        channel=where.get("number", 0),
         tag=row["consumer_tag"],
         node=where.get("node") or "",
         user=where.get("user") or "",
         vhost=row["queue"]["vhost"],
         queue=row["queue"]["name"],
         peer=_peer(where),
-        name=name,
+        name=_name(connection),
+        protocol=protocol_of(connection),
         no_ack=no_ack,
         exclusive=bool(row.get("exclusive")),
         active=row.get("active", True),
@@ -202,6 +261,28 @@ def _consumer(row: Row, channel: Channel | None, idle: float | None, name: str) 
         acked=channel.acked,
         deliver_rate=channel.deliver_rate,
         ack_rate=channel.ack_rate,
+    )
+
+
+def _link_consumer(connection: Row, session: Row, link: Row) -> Consumer:
+    """Parse an outgoing link of an AMQP 1.0 session. RabbitMQ uses the link's handle as the consumer tag."""
+    return Consumer(
+        connection=connection["name"],
+        channel=session["channel_number"],
+        tag=str(link["handle"]),
+        node=connection["node"],
+        user=connection.get("user") or "",
+        vhost=connection["vhost"],
+        queue=link["queue_name"],
+        peer=_peer(connection),
+        name=_name(connection),
+        no_ack=link["send_settled"],
+        protocol=protocol_of(connection),
+        outstanding=session["outgoing_unsettled_deliveries"] if len(session["outgoing_links"]) == 1 else None,
+        delivered=None,
+        acked=None,
+        deliver_rate=None,
+        ack_rate=None,
     )
 
 
@@ -231,6 +312,7 @@ def _peer(row: Row) -> str:
 
 def _name(row: Row) -> str:
     given = (row.get("client_properties") or {}).get("connection_name") or row.get("user_provided_name")
+    given = given or (row.get("client_properties") or {}).get("client_id") or row.get("container_id")
     return given if isinstance(given, str) else ""
 
 

@@ -37,6 +37,7 @@ from brokers.adapters.base import (
 from brokers.adapters.clients import Clients
 from brokers.adapters.content import Content
 from brokers.adapters.dead_letters import DeadLetters
+from brokers.adapters.health import Health
 from brokers.adapters.histories import Histories
 from brokers.adapters.messages import Messages
 from brokers.adapters.nodes import Nodes
@@ -45,12 +46,14 @@ from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.content import RabbitMQContent
 from brokers.adapters.rabbitmq.dead_letters import RabbitMQDeadLetters
+from brokers.adapters.rabbitmq.health import HealthChecks
 from brokers.adapters.rabbitmq.histories import PREFIX as HISTORY_PREFIX
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
 from brokers.adapters.rabbitmq.model import Row
 from brokers.adapters.rabbitmq.nodes import RabbitMQNodes
+from brokers.adapters.rabbitmq.protocols import NO_UNCOUNTED_CLIENTS, ProtocolCache, UncountedClients
 from brokers.adapters.rabbitmq.refusals import NEWEST, REFUSALS, TRANSFER, of_type, refusals_of
 from brokers.adapters.rabbitmq.releases import NEWEST_TESTED, TELLS_PROGRESS, version_of
 from brokers.adapters.rabbitmq.replay import Replaying
@@ -115,6 +118,7 @@ class RabbitMQCluster(Cluster):
         self._settings = settings
         self._management = management or Management(settings.urls, settings.user, settings.password)
         self._surveys = Surveys()
+        self._protocols = ProtocolCache(self._management)
         self._replays: dict[str, Replaying] = {}
         self._release = ""
         """Empty until it has said which it is; more may be refused from then on."""
@@ -149,6 +153,9 @@ class RabbitMQCluster(Cluster):
     def snapshot(self) -> Change:
         return self._news(Known())
 
+    def health(self) -> Health:
+        return HealthChecks(self._management).run()
+
     def trial(self) -> ConnectionTest:
         found = rabbitmq_trial.trial(self._settings.urls, self._settings.user, self._settings.password)
         try:
@@ -180,7 +187,10 @@ class RabbitMQCluster(Cluster):
             if row is None:
                 raise
         nodes = get("nodes", columns="name,running,being_drained")
-        queue = parse_queue(row, nodes_down(nodes), nodes_drained(nodes), release=self._release)
+        uncounted = self._protocols.uncounted_clients(get("connections", **CONNECTIONS), self._release)
+        queue = parse_queue(
+            row, nodes_down(nodes), nodes_drained(nodes), release=self._release, uncounted=uncounted
+        )
         if queue.type != "quorum" or version_of(self._release) < TELLS_PROGRESS:
             return queue
         with suppress(ClusterError):  # while a leader is elected it can't say
@@ -344,7 +354,7 @@ class RabbitMQCluster(Cluster):
                 pause = min(2 * pause, _RETRY_MOST)
                 continue
             pause, took = _RETRY_FIRST, time.monotonic() - began
-            yield change
+            yield replace(change, health=await asyncio.to_thread(self.health))
             await asyncio.sleep(max(EVERY, min(REST * took, _RETRY_MOST)))
 
     def _news(self, known: Known) -> Change:
@@ -354,9 +364,13 @@ class RabbitMQCluster(Cluster):
         queues = self._management.call(
             "GET", "queues", query={"columns": ",".join(QUEUE_COLUMNS)}, timeout=PATIENCE
         )
-        change = known.learn(overview, nodes, queues, get("connections", **CONNECTIONS))
+        connections = get("connections", **CONNECTIONS)
+        with understood():
+            uncounted = self._protocols.uncounted_clients(connections, str(overview.get("rabbitmq_version")))
+        change = known.learn(overview, nodes, queues, connections, uncounted)
         shovels = any("rabbitmq_shovel_management" in applications(row) for row in nodes)
-        self._learn(overview, shovels=shovels)
+        # Without statistics the plugins are unknown, and a move checks for itself.
+        self._learn(overview, shovels=shovels or bool(overview.get("disable_stats")))
         return change
 
 
@@ -372,7 +386,12 @@ class Known:
         that it takes to read them, and no memory."""
 
     def learn(
-        self, overview: Row, nodes: Sequence[Row], rows: Sequence[dict[str, Any]], connections: Sequence[Row]
+        self,
+        overview: Row,
+        nodes: Sequence[Row],
+        rows: Sequence[dict[str, Any]],
+        connections: Sequence[Row],
+        uncounted: UncountedClients = NO_UNCOUNTED_CLIENTS,
     ) -> Change:
         """What is new of what the management API said; ``rows`` are queues. Raises ``ClusterUnavailable`` when it
         can't be RabbitMQ's."""
@@ -380,14 +399,15 @@ class Known:
             down, drained = nodes_down(nodes), nodes_drained(nodes)
             release = str(overview.get("rabbitmq_version"))
             marks = {
-                (row["vhost"], row["name"]): hash((marshal.dumps(row, 2), down, drained)) for row in rows
+                (row["vhost"], row["name"]): hash((marshal.dumps(row, 2), down, drained, uncounted))
+                for row in rows
             }
             known = {key: self._unchanged(key, mark) for key, mark in marks.items()}
             queues = {
-                key: queue or parse_queue(row, down, drained, release=release)
+                key: queue or parse_queue(row, down, drained, release=release, uncounted=uncounted)
                 for (key, queue), row in zip(known.items(), rows, strict=True)
             }
-            rates = parse_rates(overview)
+            rates = parse_rates(overview, uncounted)
             parsed = parse_nodes(nodes, overview, queues.values(), connections)
         present = {node.name: node for node in parsed}
         change = Change(

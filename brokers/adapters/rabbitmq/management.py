@@ -10,6 +10,7 @@ import json
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
 from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -47,6 +48,15 @@ class Management:
         # No Accept: what only deletes answers 406 to whoever wants JSON.
         self._headers = {"Authorization": f"Basic {token}"}
         self._request = request
+
+    def per_url(self) -> list[Management]:
+        """Return one client for each URL. These clients do not fail over to another node."""
+        clients = []
+        for url in self._urls:
+            client = copy(self)
+            client._urls = (url,)
+            clients.append(client)
+        return clients
 
     def get(self, *path: str, **query: object) -> Any:
         """What is at ``path`` (``get("queues", vhost, name)``); each part is quoted."""

@@ -8,6 +8,10 @@ NEWEST_TESTED: Final = (4, 2)
 """The newest release series that the test suite runs against."""
 TWO_TIER_PRIORITIES: Final = (4, 0)
 """From this release on, quorum queues deliver messages with a high priority ahead of the others."""
+NATIVE_MQTT: Final = (3, 12)
+"""From this release on, MQTT connections use no AMQP 0-9-1 channel."""
+NATIVE_AMQP_1_0: Final = (4, 0)
+"""From this release on, AMQP 1.0 connections use no AMQP 0-9-1 channel."""
 RESTARTS_STREAMS: Final = (3, 12)
 """From here on a stream can be restarted with another leader."""
 CHANGES_REPLICAS: Final = (3, 13)

@@ -262,7 +262,7 @@ def _scan(
 def _newest(
     stream: Stream, wanted: HistoryFilter, before: int | None, count: int, search_gaps: dict[int, str]
 ) -> tuple[int, int, list[Written | Gap]]:
-    """Return the searched range, and in it the last ``count`` matches before ``before`` and the unreadable ranges."""
+    """Return the searched range, with its last ``count`` matches before ``before`` and its unreadable ranges."""
     end = first = stream.end if before is None else max(stream.first, min(before, stream.end))
     matches: list[Written] = []
     gaps: list[Gap] = []

@@ -14,6 +14,7 @@ from typing import Final
 
 from brokers.adapters.base import Node, Queue, Replica
 from brokers.adapters.rabbitmq.model import Row
+from brokers.adapters.rabbitmq.protocols import NO_UNCOUNTED_CLIENTS, UncountedClients
 from brokers.adapters.rabbitmq.releases import RESTARTS_STREAMS, version_of
 from brokers.engine.control.rows import NodeState, QueueState
 
@@ -45,6 +46,8 @@ QUEUE_COLUMNS: Final = (
     "effective_policy_definition",
     "message_stats.publish",
     "message_stats.publish_details.rate",
+    "message_stats.deliver",
+    "message_stats.deliver_no_ack",
     "message_stats.deliver_get",
     "message_stats.deliver_get_details.rate",
     "message_stats.ack",
@@ -82,11 +85,15 @@ OVERVIEW_COLUMNS: Final = (
     "node",
     "rabbitmq_version",
     "listeners",
+    "disable_stats",
+    "rates_mode",
     "message_stats.publish_details.rate",
     "message_stats.confirm_details.rate",
 )
-CONNECTIONS: Final = {"columns": "node", "disable_stats": "true"}
+CONNECTIONS: Final = {"columns": "name,node,vhost", "disable_stats": "true"}
 """What is asked of ``/api/connections`` to count them: all that is cheap."""
+_MQTT_QOS_0: Final = "rabbit_mqtt_qos0_queue"
+"""A queue type that passes messages straight to its subscriber. It stores none and reports no statistics."""
 _WORKING: Final = ("running", "idle", "flow", "syncing")
 """States in which a queue takes and gives messages."""
 _COUNTS: Final = {
@@ -122,6 +129,7 @@ def parse_queue(
     drained: frozenset[str] = frozenset(),
     now: float | None = None,
     release: str = "",
+    uncounted: UncountedClients = NO_UNCOUNTED_CLIENTS,
 ) -> Queue:
     """One row of ``/api/queues`` of a ``release``, while the nodes ``down`` don't run; ``now`` in seconds since the
     epoch."""
@@ -133,11 +141,14 @@ def parse_queue(
     members, present = _copies(row, home, down | drained if kind == "quorum" else down)
     state = _state(row, home, members, present)
     leader = home if state == "running" else None
-    consumers = row.get("consumers") or 0
     busy = row.get("consumer_capacity", row.get("consumer_utilisation"))
     # Until a new leader has told its figures, for some seconds, RabbitMQ's statistics say 0 and name no size.
     untold = kind == "quorum" and "messages_details" in row and "message_bytes" not in row
     counted: Row = {} if untold and not row.get("messages") else row
+    consumers = row.get("consumers") or counted.get("consumers")
+    rates = _queue_rates(counted, has_uncounted_clients=uncounted.can_use(row["vhost"], kind))
+    if kind == _MQTT_QOS_0:
+        counted = dict.fromkeys(("messages", "messages_ready", "messages_unacknowledged"), 0)
     return Queue(
         vhost=row["vhost"],
         name=row["name"],
@@ -156,10 +167,10 @@ def parse_queue(
         unacked=counted.get("messages_unacknowledged"),
         bytes=row.get("message_bytes"),
         consumers=consumers,
-        publish_rate=rate(stats, "publish"),
-        deliver_rate=rate(stats, "deliver_get"),
-        ack_rate=rate(stats, "ack"),
-        redeliver_rate=rate(stats, "redeliver"),
+        publish_rate=rates["publish"],
+        deliver_rate=rates["deliver_get"],
+        ack_rate=rates["ack"],
+        redeliver_rate=rates["redeliver"],
         oldest_age=_age(row.get("head_message_timestamp"), time.time() if now is None else now),
         counts={ours: stats[theirs] for ours, theirs in _COUNTS.items() if theirs in stats},
         consumer_utilisation=float(busy) if consumers and isinstance(busy, int | float) else None,
@@ -174,6 +185,26 @@ def parse_queue(
         dead_letter_rate=None,
         drop_rate=None,
     )
+
+
+def _queue_rates(row: Row, *, has_uncounted_clients: bool) -> dict[str, float | None]:
+    """Return a queue's message rates by RabbitMQ's names.
+
+    RabbitMQ omits the counters of an idle queue, so a missing counter normally means 0. It means "unknown" if the
+    queue has no statistics, or if there is evidence of traffic that RabbitMQ does not count.
+    """
+    stats = row.get("message_stats") or {}
+    # With ``rates_mode = none``, a row has message counts but no rates.
+    if "messages" not in row or not (stats or "messages_details" in row):
+        return dict.fromkeys(_COUNTS.values())
+    rates = {name: message_rate(stats, name) for name in _COUNTS.values()}
+    is_growing = (rate(row, "messages") or 0.0) > 0  # Dead-lettered messages are not counted either.
+    if not rates["publish"] and (is_growing or (has_uncounted_clients and not stats.get("publish"))):
+        rates["publish"] = None
+    has_counted_consumers = rates["deliver_get"] or stats.get("deliver") or stats.get("deliver_no_ack")
+    if has_uncounted_clients and row.get("consumers") and not has_counted_consumers:
+        rates |= dict.fromkeys(("deliver_get", "ack", "redeliver"))
+    return rates
 
 
 def _copies(row: Row, home: str | None, down: Container[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -229,15 +260,24 @@ def _progressed(replica: Replica, row: Row, end: int) -> Replica:
     return replace(replica, role="follower" if votes else "learner", lag=max(0, end - written))
 
 
-def parse_rates(overview: Row) -> dict[str, float]:
-    """What clients publish and get confirmed, each message once."""
+def parse_rates(overview: Row, uncounted: UncountedClients = NO_UNCOUNTED_CLIENTS) -> dict[str, float]:
+    """Return the cluster's publish and confirm rates, in which each message counts once. Omit unknown rates."""
+    if overview.get("disable_stats") or overview.get("rates_mode") == "none":
+        return {}
     stats = overview.get("message_stats") or {}
-    return {"publish_rate": rate(stats, "publish"), "confirm_rate": rate(stats, "confirm")}
+    rates = {f"{name}_rate": message_rate(stats, name) for name in ("publish", "confirm")}
+    return {name: value for name, value in rates.items() if value is not None and (value or not uncounted)}
 
 
-def rate(stats: Row, name: str) -> float:
-    """How quickly a count of the management API rises, per second."""
-    return float((stats.get(f"{name}_details") or {}).get("rate") or 0.0)
+def rate(row: Row, counter: str) -> float | None:
+    """Return a counter's change per second, or None if RabbitMQ does not report it."""
+    value = (row.get(f"{counter}_details") or {}).get("rate")
+    return None if value is None else float(value)
+
+
+def message_rate(stats: Row, counter: str) -> float | None:
+    """Return a rate from ``message_stats``, which contains a counter only after its first event."""
+    return rate(stats, counter) if counter in stats or f"{counter}_details" in stats else 0.0
 
 
 def _age(stamp: object, now: float) -> float | None:

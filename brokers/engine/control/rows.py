@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, ParamSpec, Self, TypeVar
 
-Pace = Literal["idle", "working", "slow", "stuck", "waiting"]
+Pace = Literal["idle", "working", "slow", "stuck", "waiting", "unknown"]
 
 STUCK_AFTER: Final = 60.0
 """Seconds that a consumer may be busy with what it holds, without acknowledging anything, before it is stuck."""
@@ -18,12 +18,12 @@ SLOW_AFTER: Final = 5.0
 """Seconds likewise before it is slow."""
 
 
-def pace(*, active: bool, outstanding: int, deliver_rate: float, busy: float | None) -> Pace:
+def pace(*, active: bool, outstanding: int, deliver_rate: float | None, busy: float | None) -> Pace:
     """``waiting``: another one is the single active consumer. ``busy``: seconds, None when it holds nothing."""
     if not active:
         return "waiting"
     if not outstanding or busy is None:
-        return "working" if deliver_rate else "idle"
+        return "unknown" if deliver_rate is None else "working" if deliver_rate else "idle"
     if busy >= STUCK_AFTER:
         return "stuck"
     return "slow" if busy >= SLOW_AFTER else "working"
@@ -34,12 +34,15 @@ Record = TypeVar("Record")
 P = ParamSpec("P")
 
 NodeState = Literal["running", "down", "starting", "draining"]
+NodeStatus = Literal["running", "down", "starting", "draining", "drained", "stopping", "stopped"]
 QueueState = Literal["running", "electing", "no-quorum", "fenced"]
 ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
 ConnectionState = Literal["running", "blocked", "flow", "closing"]
 """``blocked``: its publishes wait for an alarm to end; ``flow``: for a moment, to keep pace."""
 QueueAct = Literal["declared", "deleted", "purged", "consumes", "left"]
 """``left``: it no longer consumes."""
+
+AMQP_0_9_1: Final = "AMQP 0-9-1"
 
 RATES: Final = {
     name: f"{name}_rate"
@@ -130,11 +133,26 @@ class Node:
     """It cannot reach a majority, and refuses clients."""
     relayed: Mapping[str, str] = field(default_factory=dict)
     """The peers that it cannot reach directly, and the node that relays the traffic for each, by name."""
+    is_drain_pending: bool = False
+    """The node is in maintenance mode, but still leads queues that another node can take."""
+    announced_shutdown: bool | None = None
+    """Whether the node announced a graceful shutdown in its last report. None if that is not known."""
+
+    @property
+    def status(self) -> NodeStatus:
+        """The state that users see. It also distinguishes a finished drain and a graceful shutdown."""
+        if self.announced_shutdown:
+            return "stopped" if self.state == "down" else "stopping"
+        return "drained" if self.state == "draining" and not self.is_drain_pending else self.state
 
     @property
     def running(self) -> bool:
         """Whether the node serves clients."""
         return self.state in ("running", "draining")
+
+    def has_alarm(self, resource: str) -> bool | None:
+        """Return whether the alarm is raised, or None if the node reports no statistics."""
+        return resource in self.alarms if self.alarms or self.memory is not None else None
 
     @property
     def machine(self) -> str:
@@ -203,15 +221,15 @@ class Queue:
     """Of a stream None: its messages wait for nobody."""
     unacked: int | None = 0
     bytes: int | None = 0
-    consumers: int = 0
-    publish_rate: float = 0.0
-    deliver_rate: float = 0.0
-    ack_rate: float = 0.0
+    consumers: int | None = 0
+    publish_rate: float | None = 0.0
+    deliver_rate: float | None = 0.0
+    ack_rate: float | None = 0.0
     confirm_rate: float | None = 0.0
     oldest_age: float | None = None
     """Seconds."""
     last_failover: LeaderChange | None = None
-    redeliver_rate: float = 0.0
+    redeliver_rate: float | None = 0.0
     expire_rate: float | None = 0.0
     """Messages per second whose time to live was over."""
     dead_letter_rate: float | None = 0.0
@@ -265,7 +283,10 @@ def queue_row(row: Row) -> Row:
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """One client's connection. Rates are per second, smoothed over a few seconds; ``*_bytes`` since it began."""
+    """One client's connection. Rates are per second, smoothed over a few seconds; ``*_bytes`` since it began.
+
+    A statistic is None if the broker does not report it.
+    """
 
     id: str
     node: str
@@ -281,27 +302,29 @@ class Connection:
     platform: str = ""
     tls: bool = False
     mechanism: str = ""
-    heartbeat: int = 0
+    heartbeat: int | None = 0
     """Seconds; 0 is none."""
-    connected_at: float = 0.0
+    connected_at: float | None = 0.0
     """Seconds since the epoch."""
-    channels: int = 0
-    consumers: int = 0
-    unacked: int = 0
-    received_bytes: int = 0
-    sent_bytes: int = 0
-    receive_rate: float = 0.0
+    channels: int | None = 0
+    consumers: int | None = 0
+    unacked: int | None = 0
+    received_bytes: int | None = 0
+    sent_bytes: int | None = 0
+    receive_rate: float | None = 0.0
     """Bytes per second."""
-    send_rate: float = 0.0
-    publish_rate: float = 0.0
+    send_rate: float | None = 0.0
+    publish_rate: float | None = 0.0
     """Messages per second, as are the next two."""
-    deliver_rate: float = 0.0
-    ack_rate: float = 0.0
+    deliver_rate: float | None = 0.0
+    ack_rate: float | None = 0.0
+    protocol: str = AMQP_0_9_1
+    """For example "AMQP 1.0" or "MQTT 5.0". Empty if the broker does not report it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Channel:
-    """One channel of a connection."""
+    """One channel of a connection. A statistic is None if the broker does not report it."""
 
     connection: str
     number: int
@@ -309,21 +332,21 @@ class Channel:
     user: str
     vhost: str
     peer: str
-    prefetch: int = 0
+    prefetch: int | None = 0
     """What each consumer started from now on may hold; 0 is no limit."""
     shared_prefetch: int = 0
     """What all of them together may hold; 0 is no limit."""
-    consumers: int = 0
-    unacked: int = 0
-    unconfirmed: int = 0
+    consumers: int | None = 0
+    unacked: int | None = 0
+    unconfirmed: int | None = 0
     confirms: bool = False
     transactional: bool = False
-    published: int = 0
-    delivered: int = 0
-    acked: int = 0
-    publish_rate: float = 0.0
-    deliver_rate: float = 0.0
-    ack_rate: float = 0.0
+    published: int | None = 0
+    delivered: int | None = 0
+    acked: int | None = 0
+    publish_rate: float | None = 0.0
+    deliver_rate: float | None = 0.0
+    ack_rate: float | None = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,7 +357,7 @@ class Consumer:
     channel: int
     tag: str
     node: str
-    """The node its connection is on."""
+    """The node its connection is on. Empty, like ``connection``, if the broker does not identify the client."""
     user: str
     vhost: str
     queue: str
@@ -348,6 +371,7 @@ class Consumer:
     """False for one that waits behind a single active consumer."""
     priority: int = 0
     prefetch: int = 0
+    protocol: str = AMQP_0_9_1
     outstanding: int | None = 0
     """How many messages it holds that are not settled."""
     delivered: int | None = 0
@@ -371,7 +395,7 @@ class Consumer:
         return pace(
             active=self.active,
             outstanding=self.oldest_age is not None if self.outstanding is None else self.outstanding,
-            deliver_rate=self.deliver_rate or 0.0,
+            deliver_rate=self.deliver_rate,
             busy=self.oldest_age,
         )
 
@@ -398,20 +422,20 @@ class Usage:
     """What a node uses now. Sizes in bytes. None: not told."""
 
     node: str
-    memory: int
+    memory: int | None
     """Resident memory of its process; publishing stops at ``memory_limit``."""
-    memory_limit: int
+    memory_limit: int | None
     memory_parts: Mapping[str, int] = field(default_factory=dict)
     """Estimates by part, largest first; what is not told apart is ``other``."""
     disk_used: int | None = 0
-    disk_free: int = 0
-    disk_limit: int = 0
+    disk_free: int | None = 0
+    disk_limit: int | None = 0
     """Free space below which publishing stops."""
     log_segments: int | None = 0
-    files: int = 0
+    files: int | None = 0
     """Open file descriptors, sockets included, of ``files_limit``."""
-    files_limit: int = 0
-    connections: int = 0
+    files_limit: int | None = 0
+    connections: int | None = 0
     connections_limit: int = 0
     cpu: float | None = 0.0
     """Share of one core over the last seconds, 1.0 is all of it."""

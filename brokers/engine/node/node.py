@@ -116,6 +116,8 @@ class Node:
         self.longest_turn = 0.0
         """Seconds for which the loop was kept from its tick by the node's own work; ``Usage.report`` resets it."""
         self.draining = False
+        self.on_shutdown: Callable[[], None] = lambda: None
+        """Reports the shutdown to the peers, so that they can distinguish it from a crash."""
         self.loop = loop
         self._scheduled = False
         self._closing = False
@@ -267,6 +269,7 @@ class Node:
     async def stop(self) -> None:
         """Hand leaderships over, close clients, stop."""
         self.draining = True
+        self.on_shutdown()
         deadline = self.now() + PATIENCE
         for server in self._servers:
             server.close()

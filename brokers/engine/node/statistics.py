@@ -13,6 +13,7 @@ from brokers.engine.control import rows
 from brokers.engine.control.rows import NodeState, Row, row_of
 from brokers.engine.core.model.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.node.alarms import resident_bytes
+from brokers.engine.node.draining import Draining
 from brokers.engine.node.listening import client_address
 from brokers.engine.node.queue_replicas import TransientHost
 
@@ -129,6 +130,8 @@ class Statistics:
             name=node.me.name,
             amqp=client_address(node.config, node.me),
             state=self._state(),
+            is_drain_pending=self._is_drain_pending(),
+            announced_shutdown=node.draining,
             pid=os.getpid(),
             uptime=round(node.now() - node.started),
             leaders=sum(1 for replica in replicas if replica.leader is not None) + in_memory,
@@ -183,6 +186,10 @@ class Statistics:
         if node.draining or node.me.id in node.service.metadata.state.draining:
             return "draining"
         return "running" if node.ready.is_set() else "starting"
+
+    def _is_drain_pending(self) -> bool:
+        draining = Draining(self._node)
+        return draining.wanted and not rows.record(rows.Drain, draining.progress(self._node.me.id, 0)).done
 
     def clients(self) -> dict[str, dict[str, int]]:
         """Count this node's connections by vhost and by user, and its channels by user."""

@@ -111,6 +111,7 @@ class ClusterRows:
     async def run(self) -> None:
         """Look, tell and compare until cancelled."""
         self._node.on_stirred = self._glance_soon
+        self._node.on_shutdown = self.refresh
         while True:
             with self.share.work():
                 self.refresh()
@@ -299,6 +300,7 @@ class ClusterRows:
             config.name if config else self._node.node_name(node),
             client_address(self._node.config, config) if config else "",
             "starting" if live else "down",
+            announced_shutdown=None if report is None else report.get("announced_shutdown"),
         )
         return asdict(row) | where
 

@@ -15,6 +15,7 @@ from django.core.management.base import BaseCommand, CommandError
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
+from brokers.engine.control.rows import Node, record
 from brokers.engine.core.model.topology import CONSOLE_VHOST
 from brokers.engine.credentials import Credential
 from brokers.shared.installation import format_join_command
@@ -173,7 +174,8 @@ def _from_snapshot(snapshot: dict[str, Any]) -> dict[str, Any]:
     queues = of(listed, "vhost", "name", "leader", "replicas", "messages")
     for queue in queues:
         queue["replicas"] = of(queue["replicas"], "node", "role", "lag")
-    state = {"nodes": of(snapshot["nodes"], "name", "pid", "amqp", "state"), "queues": queues}
+    nodes = [{**row, "state": record(Node, row).status} for row in snapshot["nodes"]]
+    state = {"nodes": of(nodes, "name", "pid", "amqp", "state"), "queues": queues}
     broken_links = [
         {"node": row["name"], "peer": peer, "relay": relay}
         for row in snapshot["nodes"]

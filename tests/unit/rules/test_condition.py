@@ -54,7 +54,7 @@ def test_what_is_down_or_leaderless_can_say_little() -> None:
     assert not known("queue", {"led": 0.0}, "ready")
     assert known("queue", {"led": 0.0}, "led")
     assert known("queue", {"led": 0.0}, "replicas_missing")
-    assert known("queue", {}, "ready")
+    assert known("queue", {"ready": 0.0}, "ready")
     assert not known("node", {"up": 0.0}, "memory_share")
     assert known("node", {"up": 0.0}, "up")
     assert not known("cluster", {"answers": 0.0}, "quorum")

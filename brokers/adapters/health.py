@@ -1,0 +1,106 @@
+"""The health of a cluster beyond its nodes and queues: shovels, federation, partitions and virtual hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+Check = Literal["shovels", "federation", "partitions", "vhosts", "statistics", "feature_flags"]
+
+UNKNOWN: Final = "unknown"
+"""The state of a shovel that is defined, but whose status the console cannot read."""
+NOT_RUNNING: Final = "not-running"
+"""The state of a shovel that is defined, but for which no node reports a status."""
+_FORWARDING: Final = ("running", "flow")
+"""Flow control slows a link down, but the link still forwards messages."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """One end of a shovel or federation link."""
+
+    uri: str = ""
+    """Without credentials. Several URIs are separated by commas."""
+    resource: str = ""
+    """The name of the queue or exchange, or an AMQP 1.0 address."""
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A shovel, or a federation link. A federation link has the name of its upstream."""
+
+    vhost: str
+    """Empty for a static shovel."""
+    name: str
+    type: str
+    """``dynamic`` or ``static`` for a shovel, ``exchange`` or ``queue`` for a federation link."""
+    state: str
+    """The state that the broker reports, ``NOT_RUNNING`` or ``UNKNOWN``."""
+    node: str = ""
+    source: Endpoint = Endpoint()
+    destination: Endpoint = Endpoint()
+    error: str = ""
+
+    @property
+    def is_down(self) -> bool:
+        """True if the link is known not to forward messages."""
+        return self.state not in (*_FORWARDING, UNKNOWN)
+
+
+@dataclass(frozen=True, slots=True)
+class Upstream:
+    """A federation upstream."""
+
+    vhost: str
+    name: str
+    uri: str
+    """As in ``Endpoint``."""
+    links: int | None
+    """The number of links that use the upstream, or None if the links cannot be read."""
+
+
+@dataclass(frozen=True, slots=True)
+class Partition:
+    """A running node, and the other running nodes that it cannot reach."""
+
+    node: str
+    unreachable: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedVhost:
+    """A virtual host that is stopped on running nodes."""
+
+    name: str
+    nodes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The results of all checks. An empty result means "healthy" only if its check is not in ``unreadable``."""
+
+    shovels: tuple[Link, ...] = ()
+    federation_links: tuple[Link, ...] = ()
+    upstreams: tuple[Upstream, ...] = ()
+    partitions: tuple[Partition, ...] = ()
+    stopped_vhosts: tuple[StoppedVhost, ...] = ()
+    disabled_feature_flags: tuple[str, ...] = ()
+    """Stable flags only. They must be enabled before an upgrade."""
+    unreadable: Mapping[Check, str] = field(default_factory=dict)
+    """The checks whose results are missing or incomplete, each with the reason."""
+
+    def problem_counts(self) -> dict[str, int]:
+        """Return the number of problems by metric name.
+
+        An incomplete check that found no problem is omitted, because it does not show that there is none.
+        """
+        counts: Iterable[tuple[Check, str, int]] = (
+            ("shovels", "shovels_down", sum(link.is_down for link in self.shovels)),
+            ("federation", "federation_links_down", sum(link.is_down for link in self.federation_links)),
+            ("partitions", "partitioned_nodes", len(self.partitions)),
+            ("vhosts", "vhosts_down", len(self.stopped_vhosts)),
+            ("feature_flags", "feature_flags_disabled", len(self.disabled_feature_flags)),
+        )
+        known = {name: count for check, name, count in counts if count or check not in self.unreadable}
+        return {**known, "health_checks_unreadable": len(self.unreadable)}

@@ -1,0 +1,259 @@
+"""The health checks of a RabbitMQ cluster."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any, Final, NamedTuple
+
+from brokers.adapters.base import ClusterError, NotFound
+from brokers.adapters.health import (
+    NOT_RUNNING,
+    UNKNOWN,
+    Check,
+    Endpoint,
+    Health,
+    Link,
+    Partition,
+    StoppedVhost,
+    Upstream,
+)
+from brokers.adapters.rabbitmq.management import Management, understood
+from brokers.adapters.rabbitmq.model import Row
+from brokers.adapters.rabbitmq.redaction import redact_error, redact_uris
+from brokers.adapters.rabbitmq.rows import applications
+from brokers.shared.translatable import gettext as _
+
+CHECK_TIMEOUT_S: Final = 6.0
+"""The time for all checks together. Alert evaluation waits only slightly longer for a cluster."""
+NODE_TIMEOUT_S: Final = 2.0
+"""The time that a single node has to answer. A node that does not answer is no evidence of a partition."""
+
+Findings = dict[str, Any]
+"""Fields of ``Health``. The key ``incomplete`` holds the reason if the check could not read everything."""
+
+
+class _NodeView(NamedTuple):
+    """The cluster as one node sees it."""
+
+    node: str
+    rows: Sequence[Row]
+
+
+class HealthChecks:
+    """Reads a cluster's ``Health``. The checks run concurrently and fail independently of each other."""
+
+    def __init__(self, management: Management) -> None:
+        self._api = management
+
+    def run(self) -> Health:
+        checks: dict[Check, Callable[[], Findings]] = {
+            "shovels": self._check_shovels,
+            "federation": self._check_federation,
+            "partitions": self._check_partitions,
+            "vhosts": self._check_vhosts,
+            "statistics": self._check_statistics,
+            "feature_flags": self._check_feature_flags,
+        }
+        pool = ThreadPoolExecutor(len(checks), thread_name_prefix="health")
+        futures = {name: pool.submit(understood()(check)) for name, check in checks.items()}
+        wait(futures.values(), CHECK_TIMEOUT_S)
+        pool.shutdown(wait=False)  # A late check ends when its request times out.
+        fields: Findings = {}
+        unreadable: dict[Check, str] = {}
+        for name, future in futures.items():
+            try:
+                fields |= future.result(0)
+            except TimeoutError:
+                unreadable[name] = _("RabbitMQ did not answer within %g seconds.") % CHECK_TIMEOUT_S
+            except ClusterError as error:
+                unreadable[name] = str(error)
+            if reason := fields.pop("incomplete", ""):
+                unreadable[name] = reason
+        return Health(**fields, unreadable=unreadable)
+
+    def _check_shovels(self) -> Findings:
+        statuses, definitions, incomplete = self._read_plugin("rabbitmq_shovel", "shovels", "shovel")
+        defined = {(row["vhost"], row["name"]): row["value"] for row in definitions}
+        shovels = _reported_shovels(statuses or (), defined)
+        missing = defined.keys() - {(shovel.vhost, shovel.name) for shovel in shovels}
+        hidden = {vhost for vhost, _name in missing}
+        if hidden and statuses is not None:
+            hidden = self._without_permissions(hidden)
+            if hidden:
+                incomplete = _(
+                    "RabbitMQ hides the status of shovels in these virtual hosts: %s. "
+                    "Grant the console's user permissions there."
+                ) % ", ".join(sorted(hidden))
+        for vhost, name in missing:
+            row = {"vhost": vhost, "name": name, "state": UNKNOWN if vhost in hidden else NOT_RUNNING}
+            shovels.append(_shovel(row, defined[vhost, name]))
+        return {"shovels": _sorted(shovels), "incomplete": incomplete}
+
+    def _check_federation(self) -> Findings:
+        statuses, definitions, incomplete = self._read_plugin(
+            "rabbitmq_federation", "federation-links", "federation-upstream"
+        )
+        links = _sorted(map(_federation_link, statuses or ()))
+        counts = Counter((link.vhost, link.name) for link in links)
+        uris = {(row["vhost"], row["name"]): redact_uris(row["value"].get("uri")) for row in definitions}
+        upstreams = tuple(
+            Upstream(*key, uri, None if statuses is None else counts[key])
+            for key, uri in sorted(uris.items())
+        )
+        return {"federation_links": links, "upstreams": upstreams, "incomplete": incomplete}
+
+    def _read_plugin(self, plugin: str, path: str, component: str) -> tuple[list[Row] | None, list[Row], str]:
+        """Return a plugin's status rows, its runtime parameters, and the reason if they are incomplete.
+
+        The status rows are None if the plugin's management extension is not enabled.
+        """
+        statuses = self._get_optional(path)
+        tags = self._api.get("whoami")["tags"]
+        if "administrator" not in (tags.split(",") if isinstance(tags, str) else tags):
+            # RabbitMQ silently omits static shovels, and virtual hosts in which the user has no permissions.
+            if statuses is None and not self._may_be_running(plugin):
+                return None, [], ""
+            return (
+                statuses,
+                [],
+                _("The list may be incomplete. Give the console's user the administrator tag."),
+            )
+        definitions = self._get_optional("parameters", component) or []
+        if statuses is None and definitions:
+            return None, definitions, _("Enable the plugin %s_management on all nodes.") % plugin
+        return statuses, definitions, ""
+
+    def _get_optional(self, *path: str) -> list[Row] | None:
+        try:
+            return list(self._api.get(*path))
+        except NotFound:
+            return None
+
+    def _may_be_running(self, plugin: str) -> bool:
+        nodes = self._api.get("nodes", columns="running,applications.name,applications.version")
+        running = [applications(row) for row in nodes if row["running"]]
+        return any(plugin in names or not names for names in running)
+
+    def _without_permissions(self, vhosts: set[str]) -> set[str]:
+        """Return those of ``vhosts`` in which the console's user is known to have no permissions."""
+        permissions = self._get_optional("users", self._api.get("whoami")["name"], "permissions")
+        if permissions is None:  # The user is defined in another backend, such as LDAP.
+            return set()
+        return vhosts - {row["vhost"] for row in permissions}
+
+    def _check_partitions(self) -> Findings:
+        partitions = self._read_partitions()
+        if partitions:
+            # Two answers also disagree if a node started or stopped between them.
+            partitions = self._read_partitions()
+        return {"partitions": partitions}
+
+    def _read_partitions(self) -> tuple[Partition, ...]:
+        apis = self._api.per_url()
+        with ThreadPoolExecutor(len(apis), thread_name_prefix="health") as pool:
+            answers = list(pool.map(_read_view, apis))
+        views = [answer for answer in answers if isinstance(answer, _NodeView)]
+        if not views:
+            raise next(answer for answer in answers if isinstance(answer, ClusterError))
+        return _partitions(views)
+
+    def _check_vhosts(self) -> Findings:
+        stopped = []
+        for row in self._api.get("vhosts", disable_stats="true"):
+            # The state "nodedown" is left to the alert about the node.
+            nodes = [node for node, state in (row.get("cluster_state") or {}).items() if state == "stopped"]
+            if nodes:
+                stopped.append(StoppedVhost(row["name"], tuple(sorted(nodes))))
+        return {"stopped_vhosts": tuple(stopped)}
+
+    def _check_statistics(self) -> Findings:
+        nodes = self._api.get("nodes", columns="name,running,mem_alarm")
+        silent = sorted(row["name"] for row in nodes if row["running"] and "mem_alarm" not in row)
+        if not silent:
+            return {}
+        reason = _(
+            "These nodes report no statistics, so resource alarms and queue lengths are unknown: %s. Check "
+            "management_agent.disable_metrics_collector and management.disable_stats in rabbitmq.conf."
+        )
+        return {"incomplete": reason % ", ".join(silent)}
+
+    def _check_feature_flags(self) -> Findings:
+        flags = self._api.get("feature-flags", columns="name,state,stability")
+        names = (
+            row["name"] for row in flags if row["state"] == "disabled" and row["stability"] != "experimental"
+        )
+        return {"disabled_feature_flags": tuple(sorted(names))}
+
+
+def _read_view(api: Management) -> _NodeView | ClusterError:
+    def get(path: str, columns: str) -> Any:
+        return api.call("GET", path, query={"columns": columns}, timeout=NODE_TIMEOUT_S)
+
+    try:
+        return _NodeView(get("overview", "node")["node"], get("nodes", "name,running,partitions"))
+    except ClusterError as error:
+        return error
+
+
+def _partitions(views: Sequence[_NodeView]) -> tuple[Partition, ...]:
+    """Find the partitions. Only Mnesia fills ``partitions``; with Khepri the evidence is that nodes disagree."""
+    running = {row["name"] for view in views for row in view.rows if row["running"]}
+    unreachable: dict[str, set[str]] = defaultdict(set)
+    for view in views:
+        for row in view.rows:
+            unreachable[row["name"]].update(row.get("partitions") or ())
+            if not row["running"] and row["name"] in running and row["name"] != view.node:
+                unreachable[view.node].add(row["name"])
+    return tuple(
+        Partition(node, tuple(sorted(peers))) for node, peers in sorted(unreachable.items()) if peers
+    )
+
+
+def _reported_shovels(statuses: Iterable[Row], defined: Mapping[tuple[str, str], Row]) -> list[Link]:
+    shovels = [_shovel(row, defined.get((row.get("vhost", ""), row["name"]), {})) for row in statuses]
+    # A dynamic shovel runs on one node. The node on which it ran before can still report its last failure.
+    working = {(shovel.vhost, shovel.name) for shovel in shovels if shovel.vhost and not shovel.is_down}
+    return [shovel for shovel in shovels if not shovel.is_down or (shovel.vhost, shovel.name) not in working]
+
+
+def _shovel(status: Row, definition: Row) -> Link:
+    """Parse a row of ``/api/shovels``. It contains the endpoints only while the shovel is running."""
+    fields = {**{key.replace("-", "_"): value for key, value in definition.items()}, **status}
+
+    def endpoint(side: str) -> Endpoint:
+        names = (fields.get(f"{side}_{kind}") for kind in ("queue", "exchange", "address"))
+        return Endpoint(redact_uris(fields.get(f"{side}_uri")), str(next(filter(None, names), "")))
+
+    state = status["state"]
+    return Link(
+        vhost=status.get("vhost", ""),
+        name=status["name"],
+        type=status.get("type", "dynamic"),
+        state=status.get("blocked_status", state) if state == "running" else state,
+        node=status.get("node", ""),
+        source=endpoint("src"),
+        destination=endpoint("dest"),
+        error=redact_error(status.get("reason")),
+    )
+
+
+def _federation_link(row: Row) -> Link:
+    kind = row["type"]
+    return Link(
+        vhost=row["vhost"],
+        name=row["upstream"],
+        type=kind,
+        state=row["status"],
+        node=row["node"],
+        source=Endpoint(redact_uris(row.get("uri")), row.get(f"upstream_{kind}", "")),
+        destination=Endpoint(resource=row.get(kind, "")),
+        error=redact_error(row.get("error")),
+    )
+
+
+def _sorted(links: Iterable[Link]) -> tuple[Link, ...]:
+    return tuple(
+        sorted(links, key=lambda link: (not link.is_down, link.vhost, link.name, link.destination.resource))
+    )

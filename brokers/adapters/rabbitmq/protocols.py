@@ -1,0 +1,75 @@
+"""The protocols of RabbitMQ's clients, and their effect on statistics.
+
+RabbitMQ counts publishes and deliveries on AMQP 0-9-1 channels. Clients without such a channel (AMQP 1.0, MQTT and
+the stream protocol) do not appear in any ``message_stats``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from brokers.adapters.rabbitmq.management import Management, understood
+from brokers.adapters.rabbitmq.model import Row
+from brokers.adapters.rabbitmq.releases import NATIVE_AMQP_1_0, NATIVE_MQTT, version_of
+
+AMQP_1_0: Final = "AMQP 1.0"
+STREAM: Final = "Stream"
+
+
+def protocol_of(connection: Row) -> str:
+    """Return the usual name of a connection's protocol: RabbitMQ writes "AMQP 1-0" and "MQTT 3-1-1"."""
+    name = str(connection.get("protocol") or "")
+    if name.endswith("0-9-1"):
+        return name
+    return STREAM if name == "stream" else name.replace("-", ".")
+
+
+def is_channelless(protocol: str) -> bool:
+    """Return True if current releases serve the protocol without AMQP 0-9-1 channels."""
+    return protocol == STREAM or AMQP_1_0 in protocol or "MQTT" in protocol
+
+
+@dataclass(frozen=True, slots=True)
+class UncountedClients:
+    """The virtual hosts that have clients whose messages RabbitMQ does not count."""
+
+    any_queue: frozenset[str] = frozenset()
+    streams_only: frozenset[str] = frozenset()
+
+    def can_use(self, vhost: str, queue_type: str) -> bool:
+        return vhost in self.any_queue or (queue_type == "stream" and vhost in self.streams_only)
+
+    def __bool__(self) -> bool:
+        return bool(self.any_queue or self.streams_only)
+
+
+NO_UNCOUNTED_CLIENTS: Final = UncountedClients()
+
+
+class ProtocolCache:
+    """Remembers the protocol of each connection, because only the expensive list with statistics contains it."""
+
+    def __init__(self, management: Management) -> None:
+        self._api = management
+        self._protocols: dict[str, str] = {}
+
+    @understood()
+    def uncounted_clients(self, connections: Sequence[Row], release: str) -> UncountedClients:
+        """Classify ``connections``, which are rows of the list without statistics."""
+        protocols = self._protocols
+        if any(row.get("name") not in protocols for row in connections):
+            rows = self._api.get("connections", columns="name,protocol")
+            protocols = self._protocols = {row["name"]: protocol_of(row) for row in rows if "protocol" in row}
+        version = version_of(release)
+        any_queue, streams_only = set(), set()
+        for row in connections:
+            protocol = protocols.get(row.get("name", ""), "")
+            if protocol == STREAM:
+                streams_only.add(row["vhost"])
+            elif is_channelless(protocol) and version >= (
+                NATIVE_MQTT if "MQTT" in protocol else NATIVE_AMQP_1_0
+            ):
+                any_queue.add(row["vhost"])
+        return UncountedClients(frozenset(any_queue), frozenset(streams_only))

@@ -1,0 +1,97 @@
+"""Problems in a cluster's live state. While there is one, no page reports that all is well."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from brokers.adapters.base import Node
+from brokers.adapters.health import Check, Health, Link
+from brokers.live.ranking import Choice
+from brokers.live.state import State
+
+MAX_NAMES: Final = 5
+ELECTING: Final = Choice("electing", (lambda queue: queue.state == "electing",))
+CHECK_LABELS: Final = {
+    "shovels": gettext_lazy("Shovels"),
+    "federation": gettext_lazy("Federation links"),
+    "partitions": gettext_lazy("Network partitions"),
+    "vhosts": gettext_lazy("Virtual hosts"),
+    "statistics": gettext_lazy("Statistics"),
+    "feature_flags": gettext_lazy("Feature flags"),
+}
+LINK_CHECKS: Final[tuple[Check, ...]] = ("shovels", "federation")
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    text: str
+    page: str
+    """The URL name of the cluster's page that has the details."""
+
+
+def find_problems(state: State) -> list[Problem]:
+    """Return the current problems, with the names and reasons that cluster-wide alerts do not carry."""
+    if state.lost is not None:
+        return []
+    problems = [
+        Problem(text, "nodes") for node in state.nodes.copy().values() for text in _node_problems(node)
+    ]
+    if state.is_stale:
+        problems.append(
+            Problem(_("The cluster has stopped sending updates. This page is out of date."), "nodes")
+        )
+    if count := state.ranking.count(ELECTING):
+        text = ngettext("{count} queue has no leader.", "{count} queues have no leader.", count)
+        problems.append(Problem(text.format(count=f"{count:,}"), "replicas"))
+    if state.health is not None:
+        problems += health_problems(state.health)
+    return problems
+
+
+def _node_problems(node: Node) -> Iterator[str]:
+    if "memory" in node.alarms:
+        yield _("{node} has a memory alarm. Publishers are blocked.").format(node=node.name)
+    if "disk" in node.alarms:
+        yield _("{node} has a disk alarm. Publishers are blocked.").format(node=node.name)
+    if node.isolated:
+        yield _("{node} cannot reach a majority of the nodes and refuses clients.").format(node=node.name)
+    if node.relayed:
+        yield _("{node} cannot reach {peers} directly.").format(
+            node=node.name, peers=_list(list(node.relayed))
+        )
+    if node.fenced:
+        yield _("{node} has fenced replicas.").format(node=node.name)
+
+
+def health_problems(health: Health) -> Iterator[Problem]:
+    for partition in health.partitions:
+        text = _("Network partition: {node} cannot reach {peers}.")
+        yield Problem(text.format(node=partition.node, peers=_list(partition.unreachable)), "nodes")
+    for vhost in health.stopped_vhosts[:MAX_NAMES]:
+        text = _("Virtual host {vhost} is stopped on {nodes}.")
+        yield Problem(text.format(vhost=vhost.name, nodes=_list(vhost.nodes)), "nodes")
+    if names := _names_of_down(health.shovels):
+        yield Problem(_("Shovels down: {names}.").format(names=names), "links")
+    if names := _names_of_down(health.federation_links):
+        yield Problem(_("Federation upstreams with links down: {names}.").format(names=names), "links")
+    for check, reason in health.unreadable.items():
+        text = _("{check} could not be checked. {reason}").format(check=CHECK_LABELS[check], reason=reason)
+        yield Problem(text, "links" if check in LINK_CHECKS else "nodes")
+
+
+def _names_of_down(links: Sequence[Link]) -> str:
+    names = (
+        link.name if link.vhost in ("", "/") else f"{link.name} ({link.vhost})"
+        for link in links
+        if link.is_down
+    )
+    return _list(list(dict.fromkeys(names)))
+
+
+def _list(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMES]) + (", …" if len(names) > MAX_NAMES else "")
