@@ -17,8 +17,14 @@ class Administration(ABC):
         """All virtual hosts, by name."""
 
     @abstractmethod
-    def set_vhost(self, name: str, description: str = "", tags: Sequence[str] = ()) -> bool:
-        """Make or change a virtual host; whether it is a new one."""
+    def set_vhost(
+        self,
+        name: str,
+        description: str | None = None,
+        tags: Sequence[str] | None = None,
+        default_queue_type: str | None = None,
+    ) -> bool:
+        """Create or update a virtual host, and return whether it is new. None leaves a field unchanged."""
 
     @abstractmethod
     def set_tracing(self, vhost: str, on: bool) -> None:
@@ -44,8 +50,12 @@ class Administration(ABC):
     def set_user(self, name: str, *, password: str | None = None, tags: Sequence[str] | None = None) -> bool:
         """Make or change a user; what is None stays as it is. Whether it is a new one.
 
-        Connections that are open end with the old password.
+        A new password closes the user's connections on the embedded cluster, but not on RabbitMQ.
         """
+
+    @abstractmethod
+    def password_hash(self, user: str) -> str:
+        """Return a user's salted password hash, which changes whenever a password is set. Never store it."""
 
     @abstractmethod
     def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:

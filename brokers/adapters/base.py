@@ -7,7 +7,8 @@ into the records below and says by ``refusals`` what it can't do and why.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
@@ -34,14 +35,14 @@ if TYPE_CHECKING:
     from brokers.adapters.topology import Topology
 
 Capability = Literal[
-    "fail_over",  # have another replica lead a queue, whichever it is
-    "transfer_leadership",  # have a chosen one lead it, and do so for many
+    "transfer_leadership",
     "close_connection",
     "change_topology",
     "test_route",
     "peek",
     "publish",
     "administer",
+    "default_queue_type",
     "drain",
     "rebalance",
     "automatic_balance",
@@ -136,6 +137,12 @@ class Queue(rows.Queue):
     def present(self) -> int:
         """How many of the replicas run."""
         return sum(replica.present for replica in self.replicas)
+
+    def has_majority_without(self, node: str, added: int = 0) -> bool:
+        """Return whether a majority is online after ``added`` new voters replace the replica on ``node``."""
+        remaining = [replica for replica in self.replicas if replica.node != node]
+        online = sum(replica.role in ("leader", "follower") for replica in remaining)
+        return 2 * (online + added) > len(remaining) + added
 
     @property
     def worst_lag(self) -> int | None:
@@ -245,6 +252,30 @@ class Cluster(ABC):
     def recount(self, queue: Queue) -> Queue:
         """Return ``queue`` with current message and consumer counts, for brokers whose statistics lag."""
         return queue
+
+    def has_queue(self, key: QueueKey) -> bool:
+        try:
+            self.queue(*key)
+        except NotFound:
+            return False
+        return True
+
+    def count_ready(self, key: QueueKey) -> int | None:
+        """Return a queue's current number of ready messages, or None if it is unknown. Raises ``NotFound``."""
+        return self.queue(*key).ready
+
+    def batch(self) -> AbstractContextManager[None]:
+        """Return a context in which this thread's calls may share a connection. It must not stay idle for long."""
+        return nullcontext()
+
+    def raft_view(self, keys: Collection[QueueKey]) -> dict[QueueKey, Queue]:
+        """Return the queues among ``keys`` that exist, with the members, voters and leader that Raft reports.
+
+        Membership changes must be based on this method: ``snapshot`` may show a learner as a follower.
+        """
+        if len(keys) == 1:
+            return {key: self.queue(*key) for key in keys if self.has_queue(key)}
+        return {queue.key: queue for queue in self.snapshot().queues if queue.key in keys}
 
     @abstractmethod
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> Transfer:

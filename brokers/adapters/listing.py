@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final, Generic, TypeVar
 
 from brokers.engine.control.listing import MOST, Query, select
@@ -30,3 +30,13 @@ def listed(rows: Iterable[Row], query: Query) -> Listing[Row]:
     """Of ``rows``, which are dataclasses and all that there are, those asked for."""
     found, total = select(rows, query)
     return Listing(found, total)
+
+
+def all_rows(fetch: Callable[[Query], Listing[Row]], query: Query = ALL) -> list[Row]:
+    """Return the rows of all pages of a listing."""
+    rows: list[Row] = []
+    while True:
+        page = fetch(replace(query, first=len(rows)))
+        rows += page.rows
+        if not page.rows or len(rows) >= page.total:
+            return rows

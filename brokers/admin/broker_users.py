@@ -64,7 +64,7 @@ ACTIONS: Final = {
             "reset_password",
             "set-broker-user",
             lazy("Reset password: make a new one, shown once"),
-            lambda user: {"user": user.name, "tags": list(user.tags), "password": True, "new": False},
+            lambda user: {"user": user.name, "password": True, "new": False},
             gives_password=True,
         ),
         Action(

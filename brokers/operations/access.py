@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.administration import Permission, TopicPermission, User, VHost
 from brokers.adapters.base import Cluster, NotFound
-from brokers.adapters.clients import Connection
-from brokers.adapters.listing import ALL
-from brokers.operations.base import AccessKind, Impossible, Plan, Report, taken
+from brokers.operations.base import AccessKind, Impossible, Params, Plan, Report, refuse, taken
 from brokers.operations.bulk import uncounted
+from brokers.operations.close_connection import CLOSE_TIMEOUT_S, open_connections, unclosed
 from brokers.operations.parameters import NUMBER, OBJECT, TEXT, TEXTS, TRUTH, optional, takes
+from brokers.operations.readback import Settled, differences, format_value, still_exists
 from brokers.shared.statistics import total
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, ngettext
@@ -21,6 +21,10 @@ from brokers.shared.translatable import gettext_lazy, gettext_noop, ngettext
 LIMITS: Final = ("max-connections", "max-queues")
 USER_LIMITS: Final = ("max-connections", "max-channels")
 MAX_USER_LIMIT: Final = 1_000_000
+QUEUE_TYPES: Final = ("classic", "quorum", "stream")
+VHOST_FIELDS: Final = ("description", "tags", "default_queue_type", "tracing")
+PERMISSION_PATTERNS: Final = ("configure", "write", "read")
+TOPIC_PATTERNS: Final = ("write", "read")
 
 
 def vhost_of(cluster: Cluster, name: str) -> VHost | None:
@@ -28,14 +32,32 @@ def vhost_of(cluster: Cluster, name: str) -> VHost | None:
     return next((found for found in cluster.administration().vhosts() if found.name == name), None)
 
 
+def _merge_limits(before: Mapping[str, int], changes: Mapping[str, int | None]) -> dict[str, int]:
+    return {name: limit for name, limit in {**before, **changes}.items() if limit is not None}
+
+
+def _vhost_changes(before: VHost, params: Params) -> dict[str, Any]:
+    """Return the fields and limits that ``params`` change, by name."""
+    given = {field: params[field] for field in VHOST_FIELDS if params.get(field) is not None}
+    given |= params.get("limits") or {}
+    current = {
+        **{field: getattr(before, field) for field in VHOST_FIELDS},
+        "tags": list(before.tags),
+        **before.limits,
+    }
+    return {name: value for name, value in given.items() if value != current.get(name)}
+
+
 class SetVHost(AccessKind):
-    """Parameters: vhost, description, limits (name -> number, None for no limit), tracing (None: as it is)."""
+    """Creates or updates a virtual host. Omitted fields and limits are kept; a limit of None is removed."""
 
     name: ClassVar[str] = "set-vhost"
     title = gettext_lazy("Set virtual host")
     parameters = takes(
         vhost=TEXT,
-        description=optional(TEXT, ""),
+        description=optional(TEXT),
+        tags=optional(TEXTS),
+        default_queue_type={**optional(TEXT), "enum": [*QUEUE_TYPES, None]},
         limits=optional({**OBJECT, "additionalProperties": optional(NUMBER)}, {}),
         tracing=optional(TRUTH),
     )
@@ -48,9 +70,27 @@ class SetVHost(AccessKind):
             if before is None
             else _("The virtual host %s is changed. What is in it stays.") % params["vhost"]
         ]
+        changes = _vhost_changes(before or VHost(params["vhost"]), params)
+        lines += [
+            _("%s is removed.") % name
+            if value is None
+            else _("%(name)s is set to %(value)s.") % {"name": name, "value": format_value(value)}
+            for name, value in changes.items()
+        ]
         warnings = []
+        if before is not None:
+            lines.append(_("All other settings stay unchanged.") if changes else _("Nothing is changed."))
+        if "default_queue_type" in changes:
+            refuse(cluster.refusals.get("default_queue_type", ""))
+            if before is not None and before.queues:
+                warnings.append(
+                    _(
+                        "Existing queues keep their type. A client that declares one of them without x-queue-type "
+                        "can be refused with 406 PRECONDITION_FAILED if its type differs from the new default."
+                    )
+                )
         for limit, used in (("max-connections", "connections"), ("max-queues", "queues")):
-            most = params["limits"].get(limit)
+            most = changes.get(limit)
             if before is not None and most is not None and getattr(before, used) > most:
                 warnings.append(
                     _(
@@ -58,7 +98,7 @@ class SetVHost(AccessKind):
                     )
                     % {"now": getattr(before, used), "limit": limit, "most": most}
                 )
-        if params["tracing"] and not (before is not None and before.tracing):
+        if changes.get("tracing"):
             warnings.append(
                 _(
                     "Each message is copied to amq.rabbitmq.trace as it is published and delivered: that costs as"
@@ -68,20 +108,27 @@ class SetVHost(AccessKind):
         return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, dict(params))
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
-        administration = cluster.administration()
-        before = vhost_of(cluster, params["vhost"])
-        tags = () if before is None else before.tags
-        new = administration.set_vhost(params["vhost"], params["description"], tags)
-        known = {} if before is None else before.limits
-        changes = {
-            limit: most for limit, most in params["limits"].items() if most is not None or limit in known
-        }
+        administration, name = cluster.administration(), params["vhost"]
+        before = vhost_of(cluster, name)
+        current = before or VHost(name)
+        changes = _vhost_changes(current, params)
+        fields: dict[str, Any] = {field: changes.pop(field) for field in VHOST_FIELDS if field in changes}
+        metadata = {field: value for field, value in fields.items() if field != "tracing"}
+        if metadata or before is None:
+            administration.set_vhost(name, **metadata)
         if changes:
-            administration.set_limits(params["vhost"], changes)
-        tracing = params["tracing"]
-        if tracing is not None and tracing != (before is not None and before.tracing):
-            administration.set_tracing(params["vhost"], tracing)
-        return {"vhost": params["vhost"], "new": new}
+            administration.set_limits(name, changes)
+        if "tracing" in fields:
+            administration.set_tracing(name, fields["tracing"])
+        # The read-back also covers the fields that must not have changed. RabbitMQ fills in an unset queue type.
+        kept: dict[str, Any] = {field: getattr(current, field) for field in (*VHOST_FIELDS, "is_protected")}
+        if not current.default_queue_type:
+            del kept["default_queue_type"]
+        expected = {**kept, **fields, "limits": _merge_limits(current.limits, changes)}
+        return {"vhost": name, "new": before is None, "settings": expected}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(params["vhost"], vhost_of(cluster, params["vhost"]), result["settings"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
         text = _("The virtual host %s is there.") if result["new"] else _("The virtual host %s was changed.")
@@ -101,6 +148,14 @@ class DeleteVHost(AccessKind):
         found = vhost_of(cluster, name)
         if found is None:
             raise NotFound(_("There is no virtual host %s (any more).") % name)
+        if found.is_protected:
+            raise Impossible(
+                _(
+                    "The virtual host %(name)s is protected from deletion. To remove the protection, run on a "
+                    "RabbitMQ node: rabbitmqctl disable_vhost_protection_from_deletion %(argument)s"
+                )
+                % {"name": name, "argument": shlex.quote(name)}
+            )
         queues = [queue for queue in cluster.snapshot().queues if queue.vhost == name]
         messages = total(queue.messages for queue in queues)
         lines = (
@@ -132,6 +187,9 @@ class DeleteVHost(AccessKind):
         cluster.administration().delete_vhost(params["vhost"])
         return {"vhost": params["vhost"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(params["vhost"], vhost_of(cluster, params["vhost"]))
+
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The virtual host %s was deleted.") % str(result["vhost"])
 
@@ -153,13 +211,17 @@ def existing(cluster: Cluster, name: str) -> User:
 
 
 class SetBrokerUser(AccessKind):
-    """Parameters: user, tags, password (whether one is set; it is handed over, see ``with_secret``), new."""
+    """Creates (``new``) or updates a broker user. Omitted tags and an omitted password stay unchanged.
+
+    The stored parameter ``password`` only records whether one is set; see ``with_secret``.
+    """
 
     name: ClassVar[str] = "set-broker-user"
     title = gettext_lazy("Set broker user")
-    parameters = takes(user=TEXT, tags=TEXTS, new=TRUTH, password=optional(TEXT))
+    parameters = takes(user=TEXT, tags=optional(TEXTS), new=optional(TRUTH, False), password=optional(TEXT))
     done_to = "{user}"
     secret_parameter = "password"  # noqa: S105  its name
+    settle_timeout_s = CLOSE_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         before = user_of(cluster, params["user"])
@@ -167,6 +229,8 @@ class SetBrokerUser(AccessKind):
             raise Impossible(_("There is a user %s already. Change that one instead.") % params["user"])
         if not params["new"] and before is None:
             raise NotFound(_("There is no user %s (any more).") % params["user"])
+        if params.get("tags") is None:
+            params = {**params, "tags": list(before.tags) if before else []}
         return Plan(
             tuple(_lines(before, params)),
             tuple(_warnings(before, params)),
@@ -175,9 +239,37 @@ class SetBrokerUser(AccessKind):
         )
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
+        administration, name = cluster.administration(), params["user"]
         password = taken() if params["password"] else None
-        new = cluster.administration().set_user(params["user"], password=password, tags=params["tags"])
-        return {"user": params["user"], "new": new, "password": params["password"]}
+        before = user_of(cluster, name)
+        replaces_password = before is not None and password is not None
+        old_hash = administration.password_hash(name) if replaces_password else None
+        connections = _connection_ids(cluster, name) if replaces_password else []
+        new = administration.set_user(name, password=password, tags=params["tags"])
+        # The hash is compared here because it must not be stored with the result.
+        has_old_password = replaces_password and administration.password_hash(name) == old_hash
+        if has_old_password:
+            connections = []
+        for connection in connections:  # RabbitMQ keeps them open after a password change.
+            _close(cluster, connection)
+        return {
+            "user": name,
+            "new": new,
+            "password": params["password"],
+            "has_old_password": has_old_password,
+            "connections": connections,
+            "settings": {
+                "tags": params["tags"],
+                "has_password": password is not None or (before is not None and before.has_password),
+                "limits": dict(before.limits) if before else {},
+            },
+        }
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        yield from differences(params["user"], user_of(cluster, params["user"]), result["settings"])
+        if result["has_old_password"]:
+            yield Settled(_("The user %s still has the old password.") % params["user"])
+        yield from unclosed(cluster, params["user"], result["connections"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
         if result["new"]:
@@ -255,10 +347,10 @@ class SetUserLimits(AccessKind):
         changes = {limit: value for limit, value in limits.items() if value != before.get(limit)}
         if changes:
             cluster.administration().set_user_limits(name, changes)
-        after = existing(cluster, name).limits
-        if any(after.get(limit) != value for limit, value in limits.items()):
-            raise Impossible(_("The broker did not store the limits of user %s. Try again.") % name)
-        return {"user": name, "limits": dict(after)}
+        return {"user": name, "limits": _merge_limits(before, changes)}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(params["user"], user_of(cluster, params["user"]), {"limits": result["limits"]})
 
 
 class DeleteBrokerUser(AccessKind):
@@ -293,6 +385,9 @@ class DeleteBrokerUser(AccessKind):
         cluster.administration().delete_user(params["user"])
         return {"user": params["user"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(params["user"], user_of(cluster, params["user"]))
+
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The user %s was deleted.") % str(result["user"])
 
@@ -302,6 +397,7 @@ class DisableBrokerUser(AccessKind):
 
     name: ClassVar[str] = "disable-broker-user"
     title = gettext_lazy("Disable broker user")
+    settle_timeout_s = CLOSE_TIMEOUT_S
     parameters = takes(user=TEXT)
     done_to = "{user}"
 
@@ -331,8 +427,14 @@ class DisableBrokerUser(AccessKind):
         return Plan(lines, warnings, {"user": user.name}, dict(params))
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
-        cluster.administration().clear_password(params["user"])
-        return {"user": params["user"]}
+        before, connections = existing(cluster, params["user"]), _connection_ids(cluster, params["user"])
+        cluster.administration().clear_password(before.name)
+        expected = {"has_password": False, "tags": list(before.tags), "limits": dict(before.limits)}
+        return {"user": before.name, "connections": connections, "settings": expected}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        yield from differences(params["user"], user_of(cluster, params["user"]), result["settings"])
+        yield from unclosed(cluster, params["user"], result["connections"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The user %s can't sign in any more.") % str(result["user"])
@@ -346,6 +448,7 @@ class SignOutBrokerUser(AccessKind):
     parameters = takes(user=TEXT)
     done_to = "{user}"
     needs = "close_connection"
+    settle_timeout_s = CLOSE_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         user = existing(cluster, params["user"])
@@ -364,16 +467,18 @@ class SignOutBrokerUser(AccessKind):
         return Plan(lines, warnings, {"user": user.name}, dict(params))
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
-        clients, closed = cluster.clients(), 0
-        found = _connections_of(cluster, params["user"])
-        for number, connection in enumerate(found):
-            report(100 * number // len(found), _("closing connections of %s") % params["user"])
-            try:
-                clients.close(connection.id, _("closed by an operator"))
-            except NotFound:
-                continue  # it went by itself, which is what was wanted
-            closed += 1
-        return {"user": params["user"], "closed": closed}
+        connections = _connection_ids(cluster, params["user"])
+        closed = 0
+        for number, connection in enumerate(connections):
+            report(100 * number // len(connections), _("closing connections of %s") % params["user"])
+            closed += _close(cluster, connection)
+        return {"user": params["user"], "closed": closed, "connections": connections}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return unclosed(cluster, params["user"], result["connections"])
+
+    def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        return len(problems) < len(result["connections"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return ngettext(
@@ -383,14 +488,17 @@ class SignOutBrokerUser(AccessKind):
         ) % {"count": f"{result['closed']:,}", "user": result["user"]}
 
 
-def _connections_of(cluster: Cluster, user: str) -> list[Connection]:
-    """All of them, page by page."""
-    found: list[Connection] = []
-    while True:
-        listing = cluster.clients().connections(replace(ALL, user=user, first=len(found)))
-        found += listing.rows
-        if not listing.rows or len(found) >= listing.total:
-            return found
+def _connection_ids(cluster: Cluster, user: str) -> list[str]:
+    return [connection.id for connection in open_connections(cluster, user)]
+
+
+def _close(cluster: Cluster, connection: str) -> bool:
+    """Close a connection, and return False if it has already ended."""
+    try:
+        cluster.clients().close(connection, _("closed by an operator"))
+    except NotFound:
+        return False
+    return True
 
 
 EVERYTHING = ".*"
@@ -412,19 +520,33 @@ def _patterns(found: Permission | TopicPermission | None, names: Iterable[str]) 
     return None if found is None else [getattr(found, name) for name in names]
 
 
+def _with_omitted_patterns(
+    params: Params, before: Permission | TopicPermission | None, names: Sequence[str]
+) -> dict[str, Any]:
+    """Fill in the patterns that ``params`` omit from the existing permission."""
+    omitted = [name for name in names if params.get(name) is None]
+    if omitted and before is None:
+        raise Impossible(_("A new permission needs all of its patterns. Specify: %s.") % ", ".join(omitted))
+    return {**params, **{name: getattr(before, name) for name in omitted}}
+
+
+def _permission(cluster: Cluster, params: Params) -> Permission | None:
+    return next(iter(cluster.administration().permissions(user=params["user"], vhost=params["vhost"])), None)
+
+
 class SetPermission(AccessKind):
-    """Parameters: user, vhost, and the patterns configure, write and read."""
+    """Parameters: user, vhost, and the patterns configure, write and read. Omitted patterns stay unchanged."""
 
     name: ClassVar[str] = "set-permission"
     title = gettext_lazy("Set permission")
     said = gettext_noop("What %(user)s may do in %(vhost)s is set.")
-    parameters = dict.fromkeys(("user", "vhost", "configure", "write", "read"), TEXT)
+    parameters = takes(user=TEXT, vhost=TEXT, **dict.fromkeys(PERMISSION_PATTERNS, optional(TEXT)))
     done_to = "{user} in {vhost}"
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         _check(cluster, params)
-        found = cluster.administration().permissions(user=params["user"], vhost=params["vhost"])
-        before = found[0] if found else None
+        before = _permission(cluster, params)
+        params = _with_omitted_patterns(params, before, PERMISSION_PATTERNS)
         lines = [
             _("%(user)s may connect to the virtual host %(vhost)s.") % params,
             _("It may declare and delete: %s.") % _in_words(params["configure"]),
@@ -436,12 +558,15 @@ class SetPermission(AccessKind):
                 _("This replaces: configure “%(configure)s”, write “%(write)s”, read “%(read)s”.")
                 % {"configure": before.configure, "write": before.write, "read": before.read}
             )
-        basis = {"before": _patterns(before, ("configure", "write", "read"))}
+        basis = {"before": _patterns(before, PERMISSION_PATTERNS)}
         return Plan(tuple(lines), (), basis, dict(params))
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.administration().set_permission(Permission(**params))
         return {"user": params["user"], "vhost": params["vhost"]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(self.target(params), _permission(cluster, params), params)
 
 
 class ClearPermission(AccessKind):
@@ -461,7 +586,7 @@ class ClearPermission(AccessKind):
         return Plan(
             (_("%(user)s can't connect to the virtual host %(vhost)s any more.") % params,),
             (_("Programs that sign in as it are refused there."),),
-            {"before": _patterns(found[0], ("configure", "write", "read"))},
+            {"before": _patterns(found[0], PERMISSION_PATTERNS)},
             dict(params),
         )
 
@@ -469,30 +594,37 @@ class ClearPermission(AccessKind):
         cluster.administration().clear_permission(params["user"], params["vhost"])
         return {"user": params["user"], "vhost": params["vhost"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(self.target(params), _permission(cluster, params))
+
 
 class SetTopicPermission(AccessKind):
-    """Parameters: user, vhost, exchange, and the patterns write and read."""
+    """Parameters: user, vhost, exchange, and the patterns write and read. Omitted patterns stay unchanged."""
 
     name: ClassVar[str] = "set-topic-permission"
     title = gettext_lazy("Set topic permission")
     said = gettext_noop("%(user)s is limited at the exchange %(exchange)s in %(vhost)s.")
-    parameters = dict.fromkeys(("user", "vhost", "exchange", "write", "read"), TEXT)
+    parameters = takes(user=TEXT, vhost=TEXT, exchange=TEXT, **dict.fromkeys(TOPIC_PATTERNS, optional(TEXT)))
     done_to = "{user} at {exchange} in {vhost}"
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         _check(cluster, params)
         before = _topic(cluster, params)
+        params = _with_omitted_patterns(params, before, TOPIC_PATTERNS)
         lines = (
             _("At the topic exchange %(exchange)s in %(vhost)s, %(user)s is limited.") % params,
             _("It may publish with routing keys: %s.") % _in_words(params["write"]),
             _("It may bind with routing keys: %s.") % _in_words(params["read"]),
         )
-        basis = {"before": _patterns(before, ("write", "read"))}
+        basis = {"before": _patterns(before, TOPIC_PATTERNS)}
         return Plan(lines, (), basis, dict(params))
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.administration().set_topic_permission(TopicPermission(**params))
         return {name: params[name] for name in ("user", "vhost", "exchange")}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(self.target(params), _topic(cluster, params), params)
 
 
 class ClearTopicPermission(AccessKind):
@@ -512,11 +644,14 @@ class ClearTopicPermission(AccessKind):
         lines = (
             _("At the exchange %(exchange)s in %(vhost)s, %(user)s may use any routing key again.") % params,
         )
-        return Plan(lines, (), {"before": _patterns(before, ("write", "read"))}, dict(params))
+        return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, dict(params))
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.administration().clear_topic_permission(params["user"], params["vhost"], params["exchange"])
         return {name: params[name] for name in ("user", "vhost", "exchange")}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(self.target(params), _topic(cluster, params))
 
 
 def _topic(cluster: Cluster, params: Mapping[str, Any]) -> TopicPermission | None:

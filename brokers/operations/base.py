@@ -26,6 +26,7 @@ from brokers.adapters.base import (
 from brokers.adapters.messages import Message
 from brokers.message_audit import record_message_access
 from brokers.operations.parameters import TEXT, Schema, takes
+from brokers.operations.readback import METADATA_TIMEOUT_S
 from brokers.operations.risks import Risk, risk_refusal, types_of
 from brokers.shared import trace_context
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement
@@ -211,6 +212,10 @@ class Kind(ABC):
         """
         return ()
 
+    def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        """Return whether a run with these ``problems`` achieved a part of its goal, and did not simply fail."""
+        return self.can_be_partial
+
     def summary(self, result: Mapping[str, Any]) -> str:
         """A result in one sentence."""
         return _(self.said) % dict(result)
@@ -222,6 +227,7 @@ class AccessKind(Kind):
     access = ADMINISTERS_CLUSTER
     needs: ClassVar[Capability | None] = "administer"
     irreversible = True
+    settle_timeout_s = METADATA_TIMEOUT_S
 
 
 class QueueKind(Kind):

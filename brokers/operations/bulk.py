@@ -6,18 +6,20 @@ import hashlib
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Final
+from copy import deepcopy
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, ClassVar, Final, NamedTuple
 
 from django.utils.functional import Promise
 
 from brokers import models
-from brokers.adapters.base import Cluster, ClusterError, NotFound, Queue, QueueKey, Refused
+from brokers.adapters.base import Cluster, ClusterError, NotFound, Queue, QueueKey
 from brokers.operations import counted
 from brokers.operations.base import LATER, WRITES_QUEUES, Job, Kind, LongKind, Params, Plan, Report, Step
+from brokers.operations.readback import Settled
 from brokers.shared.authorization import Access
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import ngettext
 
 MOST: Final = 200
 """Queues that are done while whoever asked waits; more of them are done by a worker (``Many``)."""
@@ -25,15 +27,50 @@ MOST_OF_ALL: Final = 20_000
 """Queues of one operation."""
 TURN: Final = 1.0
 """Seconds after which a worker writes down what it has done."""
-NAMED: Final = 20
-"""How many of the queues that did not go its result names."""
+MAX_COUNTED_QUEUES: Final = 20
+"""Queues up to which a plan counts messages one queue at a time instead of using the statistics."""
+MAX_RECHECKS_PER_TURN: Final = 1000
+STATISTICS_TIMEOUT_S: Final = 15.0
+"""Time for a change to appear in a queue's statistics, where nothing more current is available."""
 MANY_SUFFIX: Final = "-many"
 
 
+@dataclass(slots=True)
+class Progress:
+    """The result of a bulk operation so far."""
+
+    done: int = 0
+    count: int = 0
+    failed: list[list[str]] = field(default_factory=list)
+    """The name and the error of each queue for which the broker rejected the request."""
+    unconfirmed: list[list[Any]] = field(default_factory=list)
+    """The key and the ``Effect.evidence`` of each queue on which the change is not visible yet."""
+
+    @classmethod
+    def restore(cls, stored: Mapping[str, Any]) -> Progress:
+        return cls(**{name: deepcopy(stored[name]) for name in cls.__match_args__ if name in stored})
+
+
+class Effect(NamedTuple):
+    """The broker's response for one queue."""
+
+    messages: int = 0
+    evidence: Any = None
+    """A JSON value that ``SeveralKind.check`` needs in order to recognize the change."""
+
+
+Action = Callable[[QueueKey], Effect]
+
+
 class SeveralKind(Kind):
-    """An operation that does the same to each of its ``queues``."""
+    """An operation that does the same to each of its ``queues``.
+
+    Each queue is read back immediately after its change, before clients can undo it. ``verify_result`` repeats only
+    the checks that have not passed, so its cost does not depend on the number of queues.
+    """
 
     access = WRITES_QUEUES
+    settle_timeout_s = STATISTICS_TIMEOUT_S
     doing: ClassVar[str | Promise]
     """What is being done, with %s for the queue's name."""
 
@@ -47,19 +84,63 @@ class SeveralKind(Kind):
         return self if len(params["queues"]) <= MOST else Many(self)
 
     @abstractmethod
-    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Callable[[QueueKey], int]:
-        """What does it to one queue, and counts. It raises ``ClusterError``."""
+    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Action:
+        """Return the function that changes one queue. It raises ``ClusterError``."""
+
+    @abstractmethod
+    def check(self, cluster: Cluster, params: Params, key: QueueKey, evidence: Any) -> str:
+        """Read one queue back, and return a sentence if the change is not visible. Raises ``ClusterError``."""
+
+    def problem(self, cluster: Cluster, params: Params, key: Sequence[str], evidence: Any) -> str:
+        """Call ``check``, and turn an error into a problem, so that it does not hide those of other queues."""
+        vhost, name = key
+        try:
+            return self.check(cluster, params, (vhost, name), evidence)
+        except ClusterError as error:
+            return _("%(queue)s could not be verified: %(why)s") % {
+                "queue": queue_name(vhost, name),
+                "why": error,
+            }
+
+    def apply(self, cluster: Cluster, params: Params, act: Action, key: QueueKey, progress: Progress) -> None:
+        """Change one queue, read it back and update ``progress``. Raises ``ClusterError``."""
+        effect = act(key)
+        progress.done += 1
+        progress.count += effect.messages
+        if self.problem(cluster, params, key, effect.evidence):
+            progress.unconfirmed.append([list(key), effect.evidence])
 
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
-        return one_by_one(keys_of(params), self.act(cluster, params), str(self.doing), report)
+        keys, act, progress = keys_of(params), self.act(cluster, params), Progress()
+        with cluster.batch():
+            for number, key in enumerate(keys):
+                report(100 * number // len(keys), str(self.doing) % queue_name(*key))
+                try:
+                    self.apply(cluster, params, act, key, progress)
+                except ClusterError as error:
+                    if len(keys) == 1:
+                        raise
+                    progress.failed.append([queue_name(*key), str(error)])
+        return asdict(progress)
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        for name, why in result["failed"]:
+            yield Settled(f"{name}: {why.rstrip('.')}.")
+        with cluster.batch():
+            problems = [self.problem(cluster, params, *entry) for entry in result["unconfirmed"]]
+        yield from filter(None, problems)
+
+    def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        return len(problems) < len(params["queues"])
 
 
 class Many(LongKind):
     """``of`` for very many queues: by a worker, queue by queue, so that it can be watched and cancelled.
 
-    Parameters and result are those of ``of``; ``left`` counts what did not go."""
+    Parameters and result are those of ``of``."""
 
     unit: ClassVar[str] = "queues"
+    settle_timeout_s = STATISTICS_TIMEOUT_S
 
     def __init__(self, of: SeveralKind) -> None:
         self.of = of
@@ -81,43 +162,49 @@ class Many(LongKind):
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         keys, act = keys_of(job.params), self.of.act(cluster, job.params)
-        at, done = int(job.cursor.get("at", 0)), int(job.cursor.get("done", 0))
-        count, left = int(job.cursor.get("count", 0)), int(job.cursor.get("left", 0))
-        failed = [list(row) for row in job.cursor.get("failed", ())]
-        unsure = job.unsure
+        at, progress, unsure = int(job.cursor.get("at", 0)), Progress.restore(job.cursor), job.unsure
         while at < len(keys):
-            began, start = time.monotonic(), at
-            stop = min(len(keys), at + job.batch(len(keys)))
-            while at < stop and time.monotonic() - began < TURN:
-                name = queue_name(*keys[at])
-                try:
-                    count += act(keys[at])
-                    done += 1
-                except LATER:
-                    if at == start:
-                        raise
-                    break  # what is done is written down first; then the runner meets it again
-                except NotFound as error:
-                    # It may be gone because the go before this one did it and was lost.
-                    done, left, failed = _left(done, left, failed, name, error, gone=unsure)
-                except ClusterError as error:
-                    done, left, failed = _left(done, left, failed, name, error, gone=False)
-                at, unsure = at + 1, False
-            cursor = {"at": at, "done": done, "count": count, "left": left, "failed": failed}
+            start, stop = at, min(len(keys), at + job.batch(len(keys)))
+            with cluster.batch():
+                self._recheck(cluster, job.params, progress)
+                began = time.monotonic()
+                while at < stop and time.monotonic() - began < TURN:
+                    try:
+                        self.of.apply(cluster, job.params, act, keys[at], progress)
+                        unsure = False
+                    except LATER:
+                        if at == start:
+                            raise
+                        break  # what is done is written down first; then the runner meets it again
+                    except ClusterError as error:
+                        # An interrupted attempt may have deleted several queues without recording it.
+                        if unsure and isinstance(error, NotFound):
+                            progress.done += 1
+                        else:
+                            progress.failed.append([queue_name(*keys[at]), str(error)])
+                    at += 1
+            cursor = {"at": at, **asdict(progress)}
             yield Step(cursor, at, len(keys), at - start, str(self.of.doing) % queue_name(*keys[at - 1]))
-        return {"done": done, "count": count, "left": left, "failed": failed}
+        return asdict(progress)
+
+    def _recheck(self, cluster: Cluster, params: Params, progress: Progress) -> None:
+        """Drop the recent unconfirmed queues whose change has become visible, to keep the cursor small."""
+        recent = progress.unconfirmed[-MAX_RECHECKS_PER_TURN:]
+        progress.unconfirmed[-MAX_RECHECKS_PER_TURN:] = [
+            entry for entry in recent if self.of.problem(cluster, params, *entry)
+        ]
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"done": 0, "count": 0, "left": 0, "failed": [], **cursor}
+        return {**asdict(Progress()), **cursor}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return self.of.verify_result(cluster, params, result)
+
+    def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        return self.of.has_partial_success(params, result, problems)
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        text = self.of.summary({**result, "failed": []})
-        left = result.get("left") or 0
-        if not left:
-            return text
-        name, why = result["failed"][0]
-        words = {"count": f"{left:,}", "name": name, "why": why}
-        return text + " " + _("Left as they are: %(count)s (%(name)s: %(why)s ...).") % words
+        return self.of.summary(result)
 
 
 def keys_of(params: Mapping[str, Any]) -> list[QueueKey]:
@@ -137,6 +224,21 @@ def found(cluster: Cluster, keys: Sequence[QueueKey]) -> tuple[list[Queue], list
         return [cluster.queue(*keys[0])], []
     there = {queue.key: queue for queue in cluster.snapshot().application_queues}
     return [there[key] for key in keys if key in there], [key for key in keys if key not in there]
+
+
+def with_current_counts(cluster: Cluster, queues: Sequence[Queue]) -> list[Queue]:
+    """Replace the message counts of a few queues, which may be seconds old, with the current ones."""
+    if len(queues) > MAX_COUNTED_QUEUES:
+        return list(queues)
+    current = []
+    with cluster.batch():
+        for queue in queues:
+            ready = cluster.count_ready(queue.key) if queue.led and queue.type != "stream" else None
+            if ready is None or ready == queue.ready:
+                current.append(queue)
+            else:
+                current.append(replace(queue, ready=ready, messages=ready + (queue.unacked or 0)))
+    return current
 
 
 def basis_of(queues: Iterable[Queue]) -> dict[str, Any]:
@@ -168,52 +270,3 @@ def uncounted(queues: Iterable[Queue]) -> Iterator[str]:
         yield _(
             "How many messages are in %s is not known: the node is down or reports no statistics."
         ) % called(found)
-
-
-def one_by_one(
-    keys: Sequence[QueueKey], act: Callable[[QueueKey], int], doing: str, report: Report
-) -> dict[str, Any]:
-    """``act`` on each; what it counted, and why how many failed. ``doing`` is a text with %s for the name.
-
-    Raises what went wrong when nothing went right.
-    """
-    done, count, failed = 0, 0, []
-    for number, key in enumerate(keys):
-        name = queue_name(*key)
-        report(100 * number // len(keys), doing % name)
-        try:
-            count += act(key)
-        except ClusterError as error:
-            if len(keys) == 1:
-                raise
-            failed.append([name, str(error)])
-        else:
-            done += 1
-    if failed and not done:
-        raise Refused(
-            _("None of it could be done; %(name)s: %(why)s")
-            % dict(zip(("name", "why"), failed[0], strict=True))
-        )
-    return {"done": done, "count": count, "failed": failed}
-
-
-def failed_words(result: Mapping[str, Any]) -> str:
-    """The end of a summary: how many did not go, and why the first one did not."""
-    failed = result.get("failed") or []
-    if not failed:
-        return ""
-    text = ngettext(
-        "%(count)s queue was left as it is (%(name)s: %(why)s).",
-        "%(count)s queues were left as they are (%(name)s: %(why)s ...).",
-        len(failed),
-    )
-    return " " + text % {"count": f"{len(failed):,}", "name": failed[0][0], "why": failed[0][1]}
-
-
-def _left(
-    done: int, left: int, failed: list[list[str]], name: str, error: ClusterError, *, gone: bool
-) -> tuple[int, int, list[list[str]]]:
-    """The counts after a queue that did not go; ``gone`` counts it as one that did."""
-    if gone:
-        return done + 1, left, failed
-    return done, left + 1, failed if len(failed) >= NAMED else [*failed, [name, str(error)]]

@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, ClassVar
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster
-from brokers.adapters.clients import Client
-from brokers.operations.base import WRITES_CLUSTER, Kind, Plan, Report
+from brokers.adapters.clients import Client, Connection
+from brokers.adapters.listing import ALL, all_rows
+from brokers.operations.base import WRITES_CLUSTER, Kind, Params, Plan, Report
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
+
+CLOSE_TIMEOUT_S: Final = 40.0
+"""RabbitMQ lists an AMQP 1.0 connection as running for up to 30 s if the client does not answer the close frame."""
+
+
+def open_connections(cluster: Cluster, user: str) -> list[Connection]:
+    """Return the connections of ``user``, except those that the broker is closing."""
+    connections = all_rows(cluster.clients().connections, replace(ALL, user=user))
+    return [connection for connection in connections if connection.state != "closing"]
+
+
+def unclosed(cluster: Cluster, user: str, ids: Collection[str]) -> Iterator[str]:
+    """Yield a sentence for each of the connections ``ids`` that is still open. A reconnect has a different ID."""
+    wanted = set(ids)
+    for connection in open_connections(cluster, user) if wanted else ():
+        if connection.id in wanted:
+            yield _("The connection from %s is still open.") % connection.peer
 
 
 class CloseConnection(Kind):
@@ -24,6 +43,7 @@ class CloseConnection(Kind):
     done_to = "{connection}"
     irreversible = True
     needs = "close_connection"
+    settle_timeout_s = CLOSE_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         client = cluster.clients().client(params["connection"])
@@ -37,6 +57,9 @@ class CloseConnection(Kind):
         reason = params["reason"] or _("closed by an operator")
         cluster.clients().close(params["connection"], reason)
         return {"name": params["name"], "peer": params["peer"]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return unclosed(cluster, params["user"], [params["connection"]])
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The connection of %(name)s from %(peer)s is closed.") % {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import closing
 from typing import Any, ClassVar, Final
 
@@ -19,8 +19,9 @@ from brokers.demo import shop, traffic
 from brokers.operations import runner, worker
 from brokers.operations.access import vhost_of
 from brokers.operations.backup import BackUp
-from brokers.operations.base import ADMINISTERS_CLUSTER, Impossible, Kind, Plan, Report, refuse
+from brokers.operations.base import ADMINISTERS_CLUSTER, Impossible, Kind, Params, Plan, Report, refuse
 from brokers.operations.parameters import takes
+from brokers.operations.readback import METADATA_TIMEOUT_S, differences, still_exists
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop, joined
 
@@ -34,6 +35,7 @@ class DemoKind(Kind):
     parameters = takes()
     access = ADMINISTERS_CLUSTER
     needs: ClassVar[Capability | None] = "demo"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
 
 class StartDemo(DemoKind):
@@ -79,6 +81,11 @@ class StartDemo(DemoKind):
                 raise Refused(joined("; ", (str(error), str(cleanup_error), advice))) from error
             raise
         return {"vhost": shop.VHOST, "backup": demo.backup_name}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        queues = {queue.name: queue for queue in cluster.snapshot().queues if queue.vhost == shop.VHOST}
+        for name in shop.QUEUES:
+            yield from differences(name, queues.get(name), {})
 
     def _set_up(self, cluster: Cluster, demo: models.Demo, report: Report) -> None:
         report(10, _("Creating queues and messages"))
@@ -128,6 +135,9 @@ class StopDemo(DemoKind):
         for operation in _open_operations(demo, StartDemo.name):
             runner.fail(operation, _("The demo was stopped while it was starting."))
         return {"vhost": shop.VHOST}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(shop.VHOST, traffic.demo_vhost(cluster))
 
 
 def wait_for_traffic(cluster: Cluster) -> None:

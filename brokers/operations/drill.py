@@ -6,7 +6,7 @@ is done, so that whoever goes on with a drill whose process is gone knows what t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any, ClassVar, Final
 
 from brokers import models
@@ -98,6 +98,10 @@ class Drill(LongKind):
             done.append(result)
             yield step(None)
         return self._result(job.params, done, versions, len(nodes))
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        # A drill is a measurement. Its probes are the read-back, and a failure to recover is part of its verdict.
+        return ()
 
     def put_right(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
         if (left := cursor.get("fault")) is not None:

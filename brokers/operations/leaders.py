@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, ClassVar, Final
 
 from brokers import models
-from brokers.adapters.base import Cluster, ClusterError, NotNow, Queue, Replica
+from brokers.adapters.base import Cluster, Queue, Replica
 from brokers.adapters.nodes import Balance
 from brokers.operations.base import (
     QUEUE,
@@ -26,176 +26,42 @@ from brokers.operations.base import (
     Step,
     refuse,
 )
-from brokers.operations.membership import catching_up
 from brokers.operations.parameters import TEXT, TRUTH, optional, takes
-from brokers.operations.placement import LOOK, Copies, Patience, candidates_of, replica_on, stays_led
+from brokers.operations.placement import (
+    ELECTION_TIMEOUT_S,
+    LOOK,
+    candidates_of,
+    leadership_problem,
+    stays_led,
+)
+from brokers.operations.readback import METADATA_TIMEOUT_S, differences
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_lazy, gettext_noop, ngettext
-from brokers.templatetags.mq import millis, size
+from brokers.shared.translatable import gettext_lazy, ngettext
+from brokers.templatetags.mq import millis
 
 FAR_BEHIND: Final = 10_000
 """A replica this many entries behind makes the queue wait noticeably while it catches up."""
-LEAVING: Final = 25
-"""Looks after which a copy that was given up is listed no more: RabbitMQ makes its lists every five seconds."""
-
-
-class FailoverByCopies(QueueKind, LongKind):
-    """What ``Failover`` plans and a worker does. Parameters: vhost, name, leader (the node that led it then).
-
-    What is to be done next is seen from the queue as it is, so that any process can go on with it; whoever ends it
-    early gives the copy back first.
-    """
-
-    name: ClassVar[str] = "failover-by-copies"
-    title = gettext_lazy("Failover")
-    access = WRITES_QUEUES
-    said = gettext_noop("%(to)s leads now, after %(from)s, which has its copy back.")
-    unit: ClassVar[str] = ""
-    goes_on = True  # a copy that was taken away stays away until somebody gives it back
-
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
-        queue = cluster.queue(params["vhost"], params["name"])
-        refusals = cluster.refusals_of(queue)
-        basis = {"leader": queue.leader, "replicas": [replica.node for replica in queue.replicas]}
-        given = {"vhost": queue.vhost, "name": queue.name, "leader": queue.leader}
-        refuse(refusals.get("change_replicas") or unsafe(queue))
-        if params.get("target"):
-            why = _("Here nobody can choose the new leader: leave the node out. %s.")
-            raise Impossible(why % refusals.get("transfer_leadership", ""))
-        return Plan(tuple(_lines(queue)), tuple(_warnings(queue)), basis, given)
-
-    def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
-        key, before = (job.params["vhost"], job.params["name"]), job.params["leader"]
-        leader, note = job.cursor.get("to", ""), _("%s gives its copy up") % before
-        if not job.cursor:  # written down before anything is done
-            yield Step({"to": ""}, 0, 2, note=note)
-        _settle(cluster, job)
-        patience, asked = Patience(_("no other replica comes to lead the queue")), False
-        while not leader:
-            queue = cluster.queue(*key)
-            # A copy on its way out is a follower for a moment, and would be taken for one that is back.
-            leaving = asked and replica_on(queue, before) is not None
-            if queue.leader not in (None, before) and not leaving:
-                leader = queue.leader
-                break
-            if queue.leader == before and not asked:
-                refuse(unsafe(queue))
-                cluster.node_control().remove_replica(key, before)
-                asked = True
-            patience.saw(queue.leader)
-            yield Step({"to": ""}, 0, 2, note=note)
-            time.sleep(LOOK)
-        copies, patience = Copies(cluster, [key]), Patience(_("the copy on %s does not come nearer") % before)
-        while not copies.votes(key, before):
-            try:
-                copies.add(key, before)
-            except ClusterError as error:
-                raise NotNow(
-                    _("%(node)s can't get its copy back: %(why)s") % {"node": before, "why": error}
-                ) from error
-            behind = copies.behind(key, before)
-            patience.saw(behind)
-            yield Step({"to": leader}, 1, 2, note=catching_up(before, behind))
-            time.sleep(LOOK)
-            copies.look()
-        return {"from": before, "to": leader}
-
-    def halt(self, cluster: Cluster, job: Job) -> None:
-        node = job.params["leader"]
-        if not job.cursor:
-            return
-        key = (job.params["vhost"], job.params["name"])
-        try:
-            _settle(cluster, job)
-            Copies(cluster, [key]).add(key, node)
-        except ClusterError as error:
-            raise NotNow(
-                _(
-                    "the queue has no copy on %s any more. Once that node runs, give it one: on the queue's page "
-                    "by More, Replicas"
-                )
-                % node
-            ) from error
-
-
-def _settle(cluster: Cluster, job: Job) -> None:
-    """Wait until the old leader's copy is gone or sure to stay, where a former go may just have had it given up."""
-    if job.cursor.get("to") != "":
-        return
-    key = (job.params["vhost"], job.params["name"])
-    for _look in range(LEAVING):
-        if Copies(cluster, [key]).on(key, job.params["leader"]) is None:
-            return
-        time.sleep(LOOK)
-
-
-def unsafe(queue: Queue) -> str:
-    """Why the leader's copy can't be taken away now; empty when it can."""
-    if queue.leader is None:
-        return _("The queue has no leader now, so there is nothing to hand over. It elects one by itself.")
-    left = [replica for replica in queue.replicas if replica.role == "follower"]
-    if len(left) < 2 or 2 * len(left) < len(queue.replicas):
-        return _(
-            "For a fail-over the leader gives its copy up for a while, which takes three running copies and a "
-            "majority without it. This queue has %(running)s of %(all)s."
-        ) % {"running": len(left) + 1, "all": len(queue.replicas)}
-    if behind := [replica for replica in left if (replica.lag or 0) >= FAR_BEHIND]:
-        return _(
-            "%(node)s is %(lag)s entries behind. Without the leader's copy the queue would stand still until it "
-            "has caught up. Try again then."
-        ) % {"node": behind[0].node, "lag": f"{behind[0].lag:,}"}
-    return ""
-
-
-def _lines(queue: Queue) -> Iterator[str]:
-    words = {"node": queue.leader, "size": size(queue.bytes)}
-    yield (
-        _(
-            "%(node)s, which leads the queue, gives its copy up. The others elect a leader; nobody can choose it."
-        )
-        % words
-    )
-    yield (
-        _("Then %(node)s gets its copy back (%(size)s of messages at the moment), while traffic goes on.")
-        % words
-    )
-    yield _("For a moment the queue confirms and delivers nothing: usually less than a second.")
-    yield _("Clients stay connected, whichever node they use.")
-    yield _("No confirmed message is lost.")
-    yield _(
-        "To choose the new leader, and keep all copies, let this console run the cluster's own commands (Settings, "
-        "Clusters)."
-    )
-
-
-def _warnings(queue: Queue) -> Iterator[str]:
-    yield _("The queue has one copy fewer until %s has its own back.") % queue.leader
-    if len(queue.replicas) == 3:
-        yield _("Two replicas survive no failure without standing still: both are needed for a majority.")
 
 
 class Failover(QueueKind):
     """Transfers a queue's leadership. Parameters: vhost, name, target (a node's name, or None to choose).
 
-    Where a leader can't be handed over, a worker does it by ``FailoverByCopies``.
+    It is refused where the broker cannot transfer leadership. Forcing an election by deleting the leader's replica
+    is no substitute: it lowers redundancy, permanently if the console fails before it adds the replica again.
     """
 
     name: ClassVar[str] = "failover"
     title = gettext_lazy("Failover")
     access = WRITES_QUEUES
     parameters = takes(**QUEUE, target=optional(TEXT))
-
-    def at_scale(self, params: Params) -> Kind:
-        return FailoverByCopies() if "leader" in params else self
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         queue = cluster.queue(params["vhost"], params["name"])
         basis = {"leader": queue.leader, "term": queue.term}
         candidates = candidates_of(queue)
-        refusals = cluster.refusals_of(queue)
-        refuse(refusals.get("fail_over") or stays_led(queue))
-        if "transfer_leadership" in refusals:
-            return FailoverByCopies().plan(row, cluster, params)
+        refuse(cluster.refusals_of(queue).get("transfer_leadership") or stays_led(queue))
         wanted = params.get("target")
         target = next((replica for replica in candidates if replica.node == wanted), None)
         if wanted and target is None:
@@ -240,6 +106,11 @@ class Failover(QueueKind):
             "unavailable_ms": transfer.unavailable_ms,
             "term": transfer.term,
         }
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        key = (params["vhost"], params["name"])
+        if problem := leadership_problem(cluster, key, result["from"], params["target"]):
+            yield problem
 
     def summary(self, result: Mapping[str, Any]) -> str:
         words = {"node": result["to"], "before": result["from"] or _("nobody")}
@@ -307,6 +178,7 @@ class Rebalance(LongKind):
     needs = "rebalance"
     parameters = takes()
     unit: ClassVar[str] = "leaderships"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         balance = cluster.node_control().balance()
@@ -345,18 +217,21 @@ class Rebalance(LongKind):
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {"moved": cursor.get("moved", 0), "left": None}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        for move in cluster.node_control().balance().moves:
+            yield _("%(queue)s is still led by %(node)s, which leads more than its share of queues.") % {
+                "queue": queue_name(move.vhost, move.queue),
+                "node": move.source,
+            }
+
+    def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        return bool(result["moved"])
+
     def summary(self, result: Mapping[str, Any]) -> str:
         moved = int(result["moved"])
-        text = ngettext("%(count)s leadership moved.", "%(count)s leaderships moved.", moved) % {
+        return ngettext("%(count)s leadership moved.", "%(count)s leaderships moved.", moved) % {
             "count": f"{moved:,}"
         }
-        if left := result["left"]:
-            text += " " + ngettext(
-                "%(count)s could not be moved: the replica that would lead is not up to date.",
-                "%(count)s could not be moved: the replicas that would lead are not up to date.",
-                left,
-            ) % {"count": f"{left:,}"}
-        return text
 
 
 class AutomaticBalance(Kind):
@@ -367,6 +242,7 @@ class AutomaticBalance(Kind):
     access = WRITES_CLUSTER
     needs = "automatic_balance"
     parameters = takes(on=TRUTH)
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         on = bool(params["on"])
@@ -392,6 +268,9 @@ class AutomaticBalance(Kind):
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.node_control().set_automatic_balance(params["on"])
         return {"on": params["on"]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(str(self.title), cluster.node_control().balance(), {"automatic": params["on"]})
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return (

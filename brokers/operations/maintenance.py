@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
@@ -16,6 +16,7 @@ from brokers.operations.base import (
     Job,
     Kind,
     LongKind,
+    Params,
     Plan,
     Report,
     Step,
@@ -23,6 +24,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import TEXT, TRUTH, optional, takes
 from brokers.operations.placement import (
+    ELECTION_TIMEOUT_S,
     LOOK,
     Patience,
     example,
@@ -31,11 +33,13 @@ from brokers.operations.placement import (
     known_node,
     led_by,
     memory_warning,
+    on_node,
     replica_on,
     standing_still,
     takers,
     without_majority,
 )
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, ngettext
 from brokers.templatetags.mq import duration
@@ -50,6 +54,7 @@ class DrainNode(LongKind):
     needs = "drain"
     parameters = takes(node=TEXT, clients=optional(TRUTH, False))
     done_to = "{node}"
+    settle_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
@@ -84,6 +89,19 @@ class DrainNode(LongKind):
             yield _step(found, start)
             time.sleep(LOOK)
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        node = params["node"]
+        status = cluster.node_control().drain_status(node)
+        if not status.draining:
+            yield _("%s is not in maintenance mode.") % node
+        elif not status.done:
+            yield _("%s still leads queues that another node could lead.") % node
+        # A node that stops its replicas leads nothing, whether or not another replica has taken over. The plan
+        # has warned about the queues that lose their majority.
+        for queue in on_node(cluster.snapshot().queues, node):
+            if queue.leader is None and 2 * queue.present > len(queue.replicas):
+                yield _("%s has no leader.") % queue_name(*queue.key)
+
     def summary(self, result: Mapping[str, Any]) -> str:
         text = ngettext(
             "%(node)s leads nothing any more, after %(count)s leadership handed over.",
@@ -108,6 +126,7 @@ class BringBack(Kind):
     needs = "drain"
     parameters = takes(node=TEXT)
     done_to = "{node}"
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         name = params["node"]
@@ -124,6 +143,10 @@ class BringBack(Kind):
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.node_control().undrain(params["node"])
         return {"node": params["node"]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        if cluster.node_control().drain_status(params["node"]).draining:
+            yield _("%s is still in maintenance mode.") % params["node"]
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return str(_("%s may lead again.") % result["node"])
@@ -236,6 +259,7 @@ class RestartNode(LongKind):
     needs = "restart_node"
     parameters = takes(node=TEXT)
     done_to = "{node}"
+    settle_timeout_s = ELECTION_TIMEOUT_S
     irreversible = True
     unit: ClassVar[str] = ""
 
@@ -271,6 +295,13 @@ class RestartNode(LongKind):
             note = _("%s starts") % name if ended else _("%s hands over and ends") % name
             yield Step({"asked": True}, 2 if ended else 1, 3, 0, note)
             time.sleep(LOOK)
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        node = find_node(cluster.snapshot(), params["node"])
+        if node is None or not node.running:
+            yield _("%s is not running.") % params["node"]
+        elif node.pid == params["pid"]:
+            yield _("Process %(pid)s of %(node)s is still running.") % params
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return str(_("%s runs again, as a new process.") % result["node"])
@@ -322,6 +353,7 @@ class KillNode(Kind):
     needs = "restart_node"
     parameters = takes(node=TEXT)
     done_to = "{node}"
+    settle_timeout_s = ELECTION_TIMEOUT_S
     irreversible = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
@@ -348,6 +380,12 @@ class KillNode(Kind):
                 return {"node": name, "pid": node.pid}
             time.sleep(LOOK)
         return {"node": name, "pid": None}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        # Recovery of the log can take minutes, so the outcome is that the old process has ended.
+        process = cluster.node_control().process(params["node"])
+        if process is not None and process.pid == params["pid"]:
+            yield _("Process %(pid)s of %(node)s is still running.") % params
 
     def summary(self, result: Mapping[str, Any]) -> str:
         if result["pid"] is None:

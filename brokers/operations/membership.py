@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -28,6 +28,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import (
+    ELECTION_TIMEOUT_S,
     LOOK,
     Copies,
     Patience,
@@ -57,6 +58,7 @@ class ReplicaChange(QueueKind, LongKind):
     needs = "change_replicas"
     parameters = takes(**QUEUE, add=optional(TEXT), remove=optional(TEXT))
     unit: ClassVar[str] = ""
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def destroys(self, params: Params) -> bool:
         """A copy goes without another in its place."""
@@ -72,8 +74,10 @@ class ReplicaChange(QueueKind, LongKind):
         queue, snapshot = cluster.queue(given["vhost"], given["name"]), cluster.snapshot()
         basis = {"replicas": [replica.node for replica in queue.replicas]}
         refuse(_refusal(snapshot, queue, given["add"], given["remove"]))
+        refuse(cluster.refusals_of(queue).get("change_replicas", ""))
+        hands_over = row.kind != models.Cluster.Kind.RABBITMQ
         return Plan(
-            tuple(_lines(queue, given["add"], given["remove"])),
+            tuple(_lines(queue, given["add"], given["remove"], hands_over)),
             tuple(_warnings(snapshot, queue, given["add"], given["remove"])),
             basis,
             given,
@@ -97,11 +101,23 @@ class ReplicaChange(QueueKind, LongKind):
         if remove:
             copies.remove(key, remove)
             patience = Patience(_("%s does not let go of its copy") % remove)
-            while (left := replica_on(cluster.queue(*key), remove)) is not None:
+            copies.look()
+            while (left := copies.on(key, remove)) is not None:
                 patience.saw(left.role)
                 yield Step({"added": True}, 1, 2, 0, _("%s gives its copy up") % remove)
                 time.sleep(LOOK)
+                copies.look()
         return {"add": add, "remove": remove, "replicas": [r.node for r in cluster.queue(*key).replicas]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        key = (params["vhost"], params["name"])
+        copies, name = Copies(cluster, [key]), queue_name(*key)
+        if (node := params["add"]) and not copies.votes(key, node):
+            yield _("%(queue)s has no voting replica on %(node)s.") % {"queue": name, "node": node}
+        if (node := params["remove"]) and copies.on(key, node):
+            yield _("%(queue)s still has a replica on %(node)s.") % {"queue": name, "node": node}
+        if cluster.queue(*key).leader is None:
+            yield _("%s has no leader.") % name
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The queue's replicas are on %s now.") % ", ".join(sorted(result["replicas"]))
@@ -133,8 +149,7 @@ def _refusal(snapshot: Change, queue: Queue, add: str | None, remove: str | None
         left = [replica for replica in queue.replicas if replica.node != remove]
         if not left and not add:
             return _("The replica on %s is the only one: without it the queue would be gone.") % remove
-        present = sum(replica.role in ("leader", "follower") for replica in left) + bool(add)
-        if 2 * present <= len(left) + bool(add):
+        if not queue.has_majority_without(remove, added=bool(add)):
             return (
                 _("Without %s the queue would have no majority. Bring its other replicas back first.")
                 % remove
@@ -146,7 +161,7 @@ def _refusal(snapshot: Change, queue: Queue, add: str | None, remove: str | None
     return ""
 
 
-def _lines(queue: Queue, add: str | None, remove: str | None) -> Iterator[str]:
+def _lines(queue: Queue, add: str | None, remove: str | None, hands_over: bool) -> Iterator[str]:
     before = len(queue.replicas)
     after = before + bool(add) - bool(remove)
     if add:
@@ -157,8 +172,10 @@ def _lines(queue: Queue, add: str | None, remove: str | None) -> Iterator[str]:
     if remove:
         leads = queue.leader == remove
         text = _("Then %s gives its copy up.") % remove if add else _("%s gives its copy up.") % remove
-        if leads:
+        if leads and hands_over:
             text += " " + _("It leads the queue and hands that over first.")
+        elif leads:
+            text += " " + _("It is the leader, so the queue pauses until a new leader is elected.")
         yield text
     yield _(
         "The queue has %(after)s replicas then, after %(before)s; %(spare)s of them may fail without harm."
@@ -209,6 +226,7 @@ class AddNode(LongKind):
     needs = "change_nodes"
     parameters = takes()
     unit: ClassVar[str] = ""
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         snapshot = cluster.snapshot()
@@ -252,6 +270,11 @@ class AddNode(LongKind):
             yield Step({"added": added}, 1 if node is None else 2, 3, 0, _("%s starts") % added)
             time.sleep(LOOK)
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        node = find_node(cluster.snapshot(), result["node"])
+        if node is None or not node.running:
+            yield _("%s is not running.") % result["node"]
+
 
 class RemoveNode(LongKind):
     """Its leaderships, then its replicas go to other nodes, then it leaves. Parameters: node."""
@@ -264,6 +287,7 @@ class RemoveNode(LongKind):
     done_to = "{node}"
     irreversible = True
     unit: ClassVar[str] = "queues"
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         snapshot, name = cluster.snapshot(), params["node"]
@@ -322,6 +346,9 @@ class RemoveNode(LongKind):
             time.sleep(LOOK)
         return {"node": name, "moved": moved, "shrunk": shrunk}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return _removal_problems(cluster.snapshot(), [params["node"]])
+
     def _emptied(self, cluster: Cluster, job: Job, name: str) -> Generator[Step, None, None]:
         patience = Patience(_("%s hands nothing more over") % name)
         while not (found := cluster.node_control().drain_status(name)).done:
@@ -339,6 +366,17 @@ class RemoveNode(LongKind):
             "%(node)s has left the cluster; the copies of %(count)s queues are elsewhere.",
             result["moved"],
         ) % {"node": result["node"], "count": f"{result['moved']:,}"}
+
+
+def _removal_problems(snapshot: Change, nodes: Iterable[str]) -> Iterator[str]:
+    for node in nodes:
+        if find_node(snapshot, node) is not None:
+            yield _("%s is still a member of the cluster.") % node
+        for queue in on_node(snapshot.queues, node):
+            yield _("%(queue)s still has a replica on %(node)s.") % {
+                "queue": queue_name(*queue.key),
+                "node": node,
+            }
 
 
 def choose(snapshot: Change, leaving: str, queues: list[Queue]) -> list[Target]:
@@ -483,6 +521,7 @@ class SpreadReplicas(LongKind):
     needs = "change_replicas"
     parameters = takes()
     unit: ClassVar[str] = "queues"
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         snapshot = cluster.snapshot()
@@ -514,19 +553,31 @@ class SpreadReplicas(LongKind):
             yield Step({"moved": moved}, moved, total, len(batch))
         return {"moved": moved}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        for move in _spreading(cluster.snapshot(), includes_leaderless=True):
+            yield _("%(queue)s has no voting replica on %(node)s.") % {
+                "queue": queue_name(move.vhost, move.name),
+                "node": move.target,
+            }
+
+    def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        return bool(result["moved"])
+
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {"moved": cursor.get("moved", 0)}
 
 
-def _spreading(snapshot: Change) -> list[ReplicaMove]:
-    """The next step of each queue that has one to take, and a leader to take it."""
+def _spreading(snapshot: Change, *, includes_leaderless: bool = False) -> list[ReplicaMove]:
+    """Return the next replica move of each queue that needs one. Only a queue with a leader can make its move."""
     domains, held = FaultDomains(snapshot.nodes), _held(snapshot)
     free = [node.name for node in takers(snapshot, "")]
     moves = []
     for queue in snapshot.queues:
         before = replica_nodes(queue)
         # RabbitMQ's API changes the replicas of quorum queues only.
-        if not before or queue.leader is None or (queue.type == "stream" and queue.group is None):
+        if not before or (queue.type == "stream" and queue.group is None):
+            continue
+        if queue.leader is None and not includes_leaderless:
             continue
         size = wanted_replicas(queue, len(snapshot.nodes))
         after = domains.spread(before, size, sorted(free, key=held.__getitem__))
@@ -547,6 +598,7 @@ class OneNodeAMachine(LongKind):
     irreversible = True
     needs = "change_nodes"
     unit: ClassVar[str] = "queues"
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         snapshot = cluster.snapshot()
@@ -573,6 +625,9 @@ class OneNodeAMachine(LongKind):
                 result = yield from mapped(steps, partial(_within, left, len(nodes), moved))
             moved += result["moved"]
         return {"nodes": nodes, "moved": moved}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return _removal_problems(cluster.snapshot(), params["nodes"])
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {"left": cursor.get("left", 0), "moved": cursor.get("moved", 0)}

@@ -13,6 +13,7 @@ Schema = Mapping[str, Any]
 
 TEXT: Final[Schema] = {"type": "string", "maxLength": 255}
 LONG_TEXT: Final[Schema] = {"type": "string"}
+INTEGER: Final[Schema] = {"type": "integer"}
 NUMBER: Final[Schema] = {"type": "integer", "minimum": 0}
 TRUTH: Final[Schema] = {"type": "boolean"}
 OBJECT: Final[Schema] = {"type": "object"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from typing import Final
 
 from brokers.adapters.base import (
@@ -12,7 +11,6 @@ from brokers.adapters.base import (
     Change,
     Cluster,
     Node,
-    NotFound,
     Queue,
     QueueKey,
     Refused,
@@ -27,6 +25,8 @@ LOOK: Final = 0.4
 """Seconds between two looks at how far something is."""
 STALLED: Final = 120.0
 """Seconds without any progress after which waiting is given up."""
+ELECTION_TIMEOUT_S: Final = 15.0
+"""Time for a queue to elect a leader, and for the other nodes to learn of it."""
 
 
 def cannot(cluster: Cluster, capability: Capability) -> str:
@@ -55,6 +55,23 @@ def stays_led(queue: Queue) -> str:
         return _("The queue has no leader now, so there is nothing to hand over. It elects one by itself.")
     if not candidates_of(queue):
         return _("No other replica of the queue runs, so there is none to hand over to. Start a node first.")
+    return ""
+
+
+def leadership_problem(cluster: Cluster, key: QueueKey, source: str | None, target: str | None) -> str:
+    """Return an error unless the leadership of a queue has moved from ``source`` to ``target`` (None: any node)."""
+    queue, name = cluster.queue(*key), queue_name(*key)
+    if queue.leader is None:
+        return _("%s has no leader.") % name
+    if queue.leader == source:
+        return _("%(queue)s is still led by %(node)s.") % {"queue": name, "node": source}
+    # For a stream, RabbitMQ treats the target as a preference and elects the most up-to-date replica.
+    if target and queue.leader != target and queue.type != "stream":
+        return _("%(queue)s is led by %(node)s instead of %(target)s.") % {
+            "queue": name,
+            "node": queue.leader,
+            "target": target,
+        }
     return ""
 
 
@@ -184,13 +201,7 @@ class Copies:
 
     def look(self) -> None:
         """See them as they are now."""
-        if len(self._keys) > 1:  # asked for one by one, a hundred take longer than their copies do
-            seen = self._cluster.snapshot().queues
-            self._queues = {queue.key: queue for queue in seen if queue.key in self._keys}
-            return
-        self._queues = {}
-        with suppress(NotFound):
-            self._queues = {key: self._cluster.queue(*key) for key in self._keys}
+        self._queues = self._cluster.raft_view(self._keys)
 
     def on(self, key: QueueKey, node: str) -> Replica | None:
         """The queue's copy there."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 from brokers import models
@@ -22,18 +22,21 @@ from brokers.operations.base import (
     Report,
 )
 from brokers.operations.bulk import (
+    Action,
+    Effect,
     SeveralKind,
     basis_of,
     called,
-    failed_words,
     found,
     gone_words,
     keys_of,
     params_of,
     uncounted,
+    with_current_counts,
 )
 from brokers.operations.parameters import KEYS, OBJECT, TEXT, TRUTH, optional, takes
-from brokers.operations.placement import candidates_of, example
+from brokers.operations.placement import candidates_of, example, leadership_problem
+from brokers.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.operations.routing_access import forwards_messages
 from brokers.shared.authorization import Access
 from brokers.shared.naming import queue_name
@@ -49,6 +52,7 @@ class DeclareQueue(QueueKind):
     title = gettext_lazy("Declare queue")
     access = WRITES_CLUSTER
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
     parameters = takes(
         **QUEUE,
         durable=optional(TRUTH, True),
@@ -79,6 +83,14 @@ class DeclareQueue(QueueKind):
             arguments=params["arguments"],
         )
         return {"vhost": params["vhost"], "name": name}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        key = (result["vhost"], result["name"])
+        queue = cluster.queue(*key) if cluster.has_queue(key) else None
+        expected = {"durable": params["durable"], "auto_delete": params["auto_delete"]}
+        if queue is not None:  # The broker may add arguments, such as x-queue-type.
+            expected["arguments"] = {**queue.arguments, **params["arguments"]}
+        return differences(queue_name(*key), queue, expected)
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The queue %s is there.") % queue_name(result["vhost"], result["name"])
@@ -113,6 +125,7 @@ class Purge(SeveralKind):
         if streams:
             queues = [queue for queue in queues if queue.type != "stream"]
             given = params_of([queue.key for queue in queues])
+        queues = with_current_counts(cluster, queues)
         ready, held = (sum(getattr(queue, of) or 0 for queue in queues) for of in ("ready", "unacked"))
         if not queues:
             raise Impossible(_("None of these queues is there any more."))
@@ -147,11 +160,26 @@ class Purge(SeveralKind):
             warnings.append(_("Streams can't be purged, and stay as they are: %s.") % called(streams))
         return Plan(tuple(lines), tuple(warnings), basis_of(queues), given)
 
-    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Callable[[QueueKey], int]:
-        return cluster.topology().purge
+    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Action:
+        def purge(key: QueueKey) -> Effect:
+            count = cluster.topology().purge(key)
+            return Effect(count, evidence=count)
+
+        return purge
+
+    def check(self, cluster: Cluster, params: Params, key: QueueKey, evidence: Any) -> str:
+        # Messages can arrive at any time, so a queue need not be empty. The purge has failed if the queue holds as
+        # many messages as before, or the broker removed none, and no publisher explains that.
+        ready = cluster.count_ready(key)
+        if not ready or evidence not in (0, ready) or cluster.queue(*key).publish_rate:
+            return ""
+        return _("%(queue)s still holds %(messages)s.") % {
+            "queue": queue_name(*key),
+            "messages": counted.messages(ready),
+        }
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        return counted.thrown_away(result["count"]) + failed_words(result)
+        return counted.thrown_away(result["count"])
 
 
 class DeleteQueue(SeveralKind):
@@ -170,6 +198,7 @@ class DeleteQueue(SeveralKind):
         given = params_of([queue.key for queue in queues] or keys_of(params), **guards)
         if not queues:
             raise Impossible(_("None of these queues is there any more."))
+        queues = with_current_counts(cluster, queues)
         return Plan(
             tuple(_delete_lines(cluster, queues)),
             (*uncounted(queues), *_warnings(queues), *gone_words(gone)),
@@ -177,17 +206,23 @@ class DeleteQueue(SeveralKind):
             given,
         )
 
-    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Callable[[QueueKey], int]:
+    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Action:
         topology, histories = cluster.topology(), cluster.histories()
         kept = histories.kept() if histories is not None else {}
 
-        def delete(key: QueueKey) -> int:
+        def delete(key: QueueKey) -> Effect:
             count = topology.delete_queue(key, if_empty=params["if_empty"], if_unused=params["if_unused"])
             if histories is not None and key in kept:
                 histories.end(key)
-            return count
+            return Effect(count, evidence=count)
 
         return delete
+
+    def check(self, cluster: Cluster, params: Params, key: QueueKey, evidence: Any) -> str:
+        # A queue with fewer messages than were deleted is a new one that a client has declared since.
+        if not cluster.has_queue(key) or (cluster.count_ready(key) or 0) < evidence:
+            return ""
+        return _("%s still exists, or a client has declared it again.") % queue_name(*key)
 
     def summary(self, result: Mapping[str, Any]) -> str:
         queues = ngettext("%(count)s queue was deleted", "%(count)s queues were deleted", result["done"]) % {
@@ -196,7 +231,7 @@ class DeleteQueue(SeveralKind):
         messages = ngettext(
             "with %(count)s ready message.", "with %(count)s ready messages.", result["count"]
         ) % {"count": f"{result['count']:,}"}
-        return queues + ", " + messages + failed_words(result)
+        return queues + ", " + messages
 
 
 def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
@@ -278,16 +313,18 @@ class TransferLeaders(SeveralKind):
             )
         return Plan(tuple(lines), tuple(warnings), basis, given)
 
-    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Callable[[QueueKey], int]:
-        def transfer(key: QueueKey) -> int:
-            cluster.transfer_leadership(*key, params["target"])
-            return 1
+    def act(self, cluster: Cluster, params: Mapping[str, Any]) -> Action:
+        def transfer(key: QueueKey) -> Effect:
+            return Effect(evidence=cluster.transfer_leadership(*key, params["target"]).source)
 
         return transfer
 
+    def check(self, cluster: Cluster, params: Params, key: QueueKey, evidence: Any) -> str:
+        return leadership_problem(cluster, key, source=evidence, target=params["target"])
+
     def summary(self, result: Mapping[str, Any]) -> str:
         text = ngettext("%(count)s leadership moved.", "%(count)s leaderships moved.", result["done"])
-        return text % {"count": f"{result['done']:,}"} + failed_words(result)
+        return text % {"count": f"{result['done']:,}"}
 
 
 def can_move(queue: Queue, target: str | None) -> bool:

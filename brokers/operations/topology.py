@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, NotFound
-from brokers.adapters.listing import Query
+from brokers.adapters.listing import Query, all_rows
 from brokers.adapters.policy_effect import Loss, covered, losses
 from brokers.adapters.topology import DELAYED_MESSAGE, Binding, Exchange, Policy
 from brokers.operations import counted
@@ -27,7 +27,18 @@ from brokers.operations.base import (
     Step,
 )
 from brokers.operations.bulk import called
-from brokers.operations.parameters import NUMBER, NUMBERS, OBJECT, TEXT, TRUTH, optional, takes
+from brokers.operations.parameters import (
+    INTEGER,
+    LONG_TEXT,
+    NUMBER,
+    NUMBERS,
+    OBJECT,
+    TEXT,
+    TRUTH,
+    optional,
+    takes,
+)
+from brokers.operations.readback import METADATA_TIMEOUT_S, differences, still_exists
 from brokers.operations.redrive import chosen_of
 from brokers.operations.routing_access import forwards_messages
 from brokers.shared.authorization import CLUSTER, Access
@@ -46,6 +57,30 @@ BINDING: Final = takes(
 """``kind`` is that of the destination: queue or exchange."""
 
 
+def _find_exchange(cluster: Cluster, params: Params) -> Exchange | None:
+    try:
+        return cluster.topology().exchange(params["vhost"], params["name"])
+    except NotFound:
+        return None
+
+
+def _find_binding(cluster: Cluster, params: Params) -> Binding | None:
+    wanted, topology = Binding(**params), cluster.topology()
+    to = (wanted.kind, wanted.destination)
+    try:
+        bindings = all_rows(
+            lambda query: topology.bindings(wanted.vhost, source=wanted.source, to=to, query=query)
+        )
+    except NotFound:  # An auto-delete exchange is deleted with its last binding.
+        return None
+    return wanted if wanted in bindings else None
+
+
+def _find_policy(policies: Iterable[Policy], params: Params) -> Policy | None:
+    key = (params["name"], bool(params.get("operator")))
+    return next((policy for policy in policies if (policy.name, policy.operator) == key), None)
+
+
 class DeclareExchange(Kind):
     """Parameters: vhost, name, type, durable, auto_delete, internal, arguments."""
 
@@ -62,6 +97,7 @@ class DeclareExchange(Kind):
     )
     done_to = "{name}"
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
         if forwards_messages(params.get("arguments")):
@@ -83,6 +119,9 @@ class DeclareExchange(Kind):
         cluster.topology().declare_exchange(Exchange(**params))
         return {"vhost": params["vhost"], "name": params["name"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(params["name"], _find_exchange(cluster, params), params)
+
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The exchange %s is there.") % (result["name"],)
 
@@ -97,6 +136,7 @@ class DeleteExchange(Kind):
     done_to = "{name}"
     irreversible = True
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         vhost, name = params["vhost"], params["name"]
@@ -125,6 +165,9 @@ class DeleteExchange(Kind):
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.topology().delete_exchange(params["vhost"], params["name"])
         return {"name": params["name"]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(params["name"], _find_exchange(cluster, params))
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The exchange %s is deleted.") % (result["name"],)
@@ -170,6 +213,7 @@ class Bind(Kind):
     parameters = BINDING
     done_to = "{source} → {destination}"
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         words = {"source": params["source"], "to": params["destination"], "key": params["routing_key"]}
@@ -183,6 +227,9 @@ class Bind(Kind):
         cluster.topology().bind(Binding(**params))
         return {"source": params["source"], "destination": params["destination"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return differences(self.target(params), _find_binding(cluster, params), {})
+
 
 class Unbind(Kind):
     """Parameters as of ``Bind``."""
@@ -195,6 +242,7 @@ class Unbind(Kind):
     done_to = "{source} → {destination}"
     irreversible = True
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         words = {"source": params["source"], "to": params["destination"], "key": params["routing_key"]}
@@ -221,47 +269,55 @@ class Unbind(Kind):
         cluster.topology().unbind(Binding(**params))
         return {"source": params["source"], "destination": params["destination"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(self.target(params), _find_binding(cluster, params))
+
 
 EXAMPLES: Final = 5
 
 
 class SetPolicy(Kind):
-    """Parameters: vhost, name, pattern, apply_to, priority, definition, operator."""
+    """Creates or updates a policy. An update keeps every parameter and definition key that is omitted.
+
+    A definition key with the value None is removed.
+    """
 
     name: ClassVar[str] = "set-policy"
     title = gettext_lazy("Set policy")
     access = WRITES_CLUSTER
     parameters = takes(
         **QUEUE,
-        pattern=TEXT,
-        definition=OBJECT,
-        apply_to=optional(TEXT, "all"),
-        priority=optional(NUMBER, 0),
+        pattern=optional(LONG_TEXT),
+        definition=optional(OBJECT),
+        apply_to=optional(TEXT),
+        priority=optional(INTEGER),
         operator=optional(TRUTH, False),
     )
     done_to = "{name}"
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
         if forwards_messages(params.get("definition")):
             yield READS_CLUSTER
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
+        policies = cluster.topology().policies(params["vhost"])
+        before = _find_policy(policies, params)
+        params = _merge_policy(before, params)
         try:
             re.compile(params["pattern"])
         except re.error as error:
             raise ValueError(_("The pattern is no regular expression: %s") % error) from None
         policy = Policy(**params)
-        policies = cluster.topology().policies(params["vhost"])
-        before = [p for p in policies if (p.name, p.operator) == (policy.name, policy.operator)]
-        others = [p for p in policies if p not in before]
+        others = [p for p in policies if p is not before]
         matching = covered(policy, cluster.snapshot().queues)
         rivals = [p for p in others if p.operator == policy.operator and p.priority >= policy.priority]
         lost = losses(matching, policies, [*others, policy])
         return Plan(
-            tuple(_lines(params, bool(before), [queue.name for queue in matching])),
+            tuple(_lines(params, before, [queue.name for queue in matching])),
             (*_losses(lost), *_warnings(params, bool(matching), rivals)),
-            {**params, "before": [str(policy) for policy in before], "loses": bool(lost)},
+            {**params, "before": str(before), "loses": bool(lost)},
             dict(params),
         )
 
@@ -269,17 +325,41 @@ class SetPolicy(Kind):
         cluster.administration().set_policy(Policy(**params))
         return {"name": params["name"]}
 
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        stored = _find_policy(cluster.topology().policies(params["vhost"]), params)
+        return differences(params["name"], stored, params)
+
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The policy %s is in force.") % (result["name"],)
 
 
-def _lines(params: Mapping[str, Any], there: bool, covered: Sequence[str]) -> Iterator[str]:
+def _merge_policy(before: Policy | None, params: Params) -> dict[str, Any]:
+    """Return the complete parameters of the policy that results from applying ``params`` to ``before``."""
+    if before is None and params.get("pattern") is None:
+        raise Impossible(_("The policy %s does not exist. Specify a pattern to create it.") % params["name"])
+    base = before or Policy(params["vhost"], params["name"], "")
+    fields = {
+        field: getattr(base, field) if params.get(field) is None else params[field]
+        for field in ("vhost", "name", "pattern", "apply_to", "priority", "operator")
+    }
+    merged = {**base.definition, **(params.get("definition") or {})}
+    definition = {key: value for key, value in merged.items() if value is not None}
+    if not definition:
+        raise Impossible(
+            _("The definition of policy %s would be empty. Set at least one key.") % params["name"]
+        )
+    return {**fields, "definition": definition}
+
+
+def _lines(params: Mapping[str, Any], before: Policy | None, covered: Sequence[str]) -> Iterator[str]:
     words = {
         "name": params["name"],
         "settings": ", ".join(f"{k}: {v}" for k, v in params["definition"].items()),
     }
-    if there:
+    if before is not None:
         yield _("The policy %(name)s is replaced; it then sets %(settings)s.") % words
+        if removed := [key for key in before.definition if key not in params["definition"]]:
+            yield _("These keys are removed: %s.") % ", ".join(removed)
     else:
         yield _("A policy %(name)s is made; it sets %(settings)s.") % words
     if params["apply_to"] == "exchanges":
@@ -343,13 +423,13 @@ class DeletePolicy(Kind):
     done_to = "{name}"
     irreversible = True
     needs = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         policies = cluster.topology().policies(params["vhost"])
-        found = [p for p in policies if (p.name, p.operator) == (params["name"], params["operator"])]
-        if not found:
+        policy = _find_policy(policies, params)
+        if policy is None:
             raise Impossible(_("There is no policy %s any more.") % params["name"])
-        policy = found[0]
         lines = [
             ngettext(
                 "%(count)s queue goes by it now; the next policy that matches takes its place, if there is one.",
@@ -368,6 +448,11 @@ class DeletePolicy(Kind):
     def run(self, cluster: Cluster, params: Mapping[str, Any], report: Report) -> dict[str, Any]:
         cluster.administration().delete_policy(params["vhost"], params["name"], operator=params["operator"])
         return {"name": params["name"]}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        return still_exists(
+            params["name"], _find_policy(cluster.topology().policies(params["vhost"]), params)
+        )
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The policy %s is deleted.") % (result["name"],)

@@ -9,9 +9,17 @@ from typing import Any, ClassVar, Final
 from brokers import models
 from brokers.adapters.base import Change, Cluster, Node, Queue
 from brokers.adapters.nodes import Nodes
-from brokers.operations.base import WRITES_CLUSTER, Job, LongKind, Plan, Step, refuse
+from brokers.operations.base import WRITES_CLUSTER, Job, LongKind, Params, Plan, Step, refuse
 from brokers.operations.parameters import TEXT, optional, takes
-from brokers.operations.placement import example, in_memory_of, memory_warning, some, without_majority
+from brokers.operations.placement import (
+    ELECTION_TIMEOUT_S,
+    example,
+    in_memory_of,
+    memory_warning,
+    some,
+    without_majority,
+)
+from brokers.operations.readback import differences
 from brokers.shared.installation import format_upgrade_command
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy
@@ -39,6 +47,7 @@ class Upgrade(LongKind):
     unit: ClassVar[str] = ""
     goes_on = True  # a drained machine stays so until somebody brings it back
     guides = True
+    settle_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         snapshot, version = cluster.snapshot(), params.get("version") or ""
@@ -83,6 +92,16 @@ class Upgrade(LongKind):
             yield Step({"done": done, "version": version}, done, len(machines), 0, note)
             time.sleep(LOOK)
         return {"done": done, "version": version}
+
+    def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
+        upgraded = {machine["address"] for machine in params["machines"]}
+        for node in cluster.snapshot().nodes:
+            if not node.running:
+                yield _("%s is not running.") % node.name
+            elif node.version != result["version"]:
+                yield from differences(node.name, node, {"version": result["version"]})
+            elif node.machine in upgraded and node.state != "running":
+                yield _("%s is still in maintenance mode.") % node.name
 
     def halt(self, cluster: Cluster, job: Job) -> None:
         for machine in job.params["machines"][job.cursor.get("done", 0) :][:1]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from brokers.adapters.base import Cluster, ClusterError
 from brokers.models import Operation
 from brokers.operations.base import LATER, Kind, Params
+from brokers.operations.readback import Settled
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import joined
 
@@ -39,7 +40,7 @@ def conclude(kind: Kind, cluster: Cluster, params: Params, result: Mapping[str, 
     if not problems:
         return Outcome(Operation.State.DONE, dict(result), kind.summary(result))
     stored = {**result, "problems": problems}
-    if kind.can_be_partial:
+    if kind.has_partial_success(params, result, problems):
         summary = joined(" ", (_("Partially completed."), kind.summary(result), *_abridge(problems)))
         return Outcome(Operation.State.PARTIAL, stored, summary)
     return Outcome(Operation.State.FAILED, stored, error=joined(" ", _abridge(problems)))
@@ -55,7 +56,7 @@ def _read_back(kind: Kind, cluster: Cluster, params: Params, result: Mapping[str
                 _("The result could not be verified (%s). Check the cluster before retrying.") % error
             ]
             timeout = RETRY_TIMEOUT_S if isinstance(error, LATER) else 0.0
-        if not problems or time.monotonic() - started >= timeout:
+        if all(isinstance(problem, Settled) for problem in problems) or time.monotonic() - started >= timeout:
             return problems
         time.sleep(POLL_INTERVAL_S)
 

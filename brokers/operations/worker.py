@@ -103,7 +103,7 @@ def cancel(operation: Operation) -> None:
         state=State.CANCELLED, wish="", lease="", finished=timezone.now(), **_touched()
     ):
         operation.refresh_from_db()
-        kind = KINDS[operation.kind]
+        kind = KINDS.get(operation.kind)  # An earlier release may have stored a type that was removed since.
         if isinstance(kind, LongKind):  # it has what came of it so far
             operation.result = kind.so_far(operation.cursor)
             found.update(result=operation.result)

@@ -47,7 +47,9 @@ class VHostsPage(AskingSettings):
     partials = ("settings/_vhosts.html",)
 
     def context(self, state: State) -> dict[str, Any]:
-        return self.ask("vhosts", lambda: self.cluster.adapter().administration().vhosts())
+        context = self.ask("vhosts", lambda: self.cluster.adapter().administration().vhosts())
+        has_queue_types = any(vhost.default_queue_type for vhost in context.get("found") or ())
+        return {**context, "has_queue_types": has_queue_types}
 
 
 class BrokerUsersPage(AskingSettings):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, ClassVar, Final
 
@@ -10,11 +11,13 @@ from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from brokers.adapters.administration import VHost
 from brokers.live.state import State
 from brokers.operations.access import (
     EVERYTHING,
     LIMITS,
     MAX_USER_LIMIT,
+    QUEUE_TYPES,
     USER_LIMITS,
     ClearPermission,
     ClearTopicPermission,
@@ -73,6 +76,24 @@ def pattern_of(form: QueryDict, name: str) -> str:
     return text
 
 
+def is_edited(form: QueryDict, name: str) -> bool:
+    """Return whether a field was submitted with another value than its hidden ``initial-`` field.
+
+    Sending only edited fields preserves values that changed while the dialog was open or that it cannot represent.
+    """
+    return name in form and form[name] != form.get(f"initial-{name}")
+
+
+def form_values(form: QueryDict, initial: Mapping[str, object]) -> dict[str, Any]:
+    """Return the ``values`` of a dialog's fields and their ``initial`` values, for ``is_edited``."""
+    # Browsers strip line breaks from the value of a text input.
+    shown = {name: re.sub(r"[\r\n]", "", str(value)) for name, value in initial.items()}
+    return {
+        "values": {name: form.get(name, value) for name, value in shown.items()},
+        "initial": {name: form.get(f"initial-{name}", value) for name, value in shown.items()},
+    }
+
+
 class SetVHostView(AccessView):
     """Makes a virtual host, or changes the one that the form names."""
 
@@ -87,18 +108,41 @@ class SetVHostView(AccessView):
     def params(self, form: QueryDict) -> dict[str, Any]:
         if "description" not in form and not form.get("vhost"):
             raise Unasked
-        limits = {limit: whole(form.get(limit, ""), _("a limit"), MOST) for limit in LIMITS}
+        form = self._with_checkbox(form)
+        edited = {name: str(form[name]) for name in form if is_edited(form, name)}
+        if (queue_type := edited.get("default_queue_type") or None) not in (*QUEUE_TYPES, None):
+            raise ValueError(_("The default queue type must be one of: %s.") % ", ".join(QUEUE_TYPES))
         return {
             "vhost": word_of(form, "vhost", _("Say what the virtual host is to be called.")),
-            "description": form.get("description", "").strip()[:LONGEST],
-            "limits": limits,
-            "tracing": "tracing" in form,
+            "description": edited["description"].strip()[:LONGEST] if "description" in edited else None,
+            "default_queue_type": queue_type,
+            "limits": {
+                limit: whole(edited[limit], _("a limit"), MOST) for limit in LIMITS if limit in edited
+            },
+            "tracing": bool(edited["tracing"]) if "tracing" in edited else None,
         }
 
+    @staticmethod
+    def _with_checkbox(form: QueryDict) -> QueryDict:
+        """Add the tracing checkbox to a submitted form, because browsers omit it when it is unchecked."""
+        form = form.copy()
+        if "description" in form:
+            form.setdefault("tracing", "")
+        return form
+
     def more(self, form: QueryDict) -> dict[str, Any]:
-        if self.request.method == "GET" and form.get("vhost") and "description" not in form:
-            return {"known": vhost_of(self.cluster.adapter(), form.get("vhost", ""))}
-        return {}
+        adapter = self.cluster.adapter()
+        is_opening = self.request.method == "GET" and form.get("vhost") and "description" not in form
+        known = vhost_of(adapter, form.get("vhost", "")) if is_opening else None
+        vhost = known or VHost("")
+        initial = {
+            "description": vhost.description,
+            "default_queue_type": vhost.default_queue_type,
+            "tracing": "on" if vhost.tracing else "",
+            **{limit: vhost.limits.get(limit, "") for limit in LIMITS},
+        }
+        queue_types = () if "default_queue_type" in adapter.refusals else QUEUE_TYPES
+        return {"known": known, "queue_types": queue_types, **form_values(self._with_checkbox(form), initial)}
 
 
 class DeleteVHostView(AccessView):
@@ -159,7 +203,7 @@ class ChangeBrokerUserView(SetBrokerUserView):
             raise ValueError(_("Type the new password (again): it is never kept here."))
         return {
             "user": self.names["user"],
-            "tags": [tag for tag in TAGS if tag in form.getlist("tag")],
+            "tags": [*(tag for tag in TAGS if tag in form.getlist("tag")), *self._custom_tags()],
             "password": bool(form.get("password")),
             "new": False,
         }
@@ -169,7 +213,12 @@ class ChangeBrokerUserView(SetBrokerUserView):
         if "change" not in form:
             found = user_of(self.cluster.adapter(), self.names["user"])
             chosen = list(found.tags) if found else []
-        return {"tags": TAGS, "chosen_tags": chosen, "is_new": False}
+        return {"tags": TAGS, "chosen_tags": chosen, "custom_tags": self._custom_tags(), "is_new": False}
+
+    def _custom_tags(self) -> list[str]:
+        """Return the user's tags for which the dialog has no checkbox."""
+        user = user_of(self.cluster.adapter(), self.names["user"])
+        return [tag for tag in user.tags if tag not in TAGS] if user else []
 
 
 class SetUserLimitsView(AccessView):
@@ -184,14 +233,13 @@ class SetUserLimitsView(AccessView):
     def params(self, form: QueryDict) -> dict[str, Any]:
         if not all(limit in form for limit in USER_LIMITS):
             raise Unasked
-        limits = {limit: whole(form.get(limit, ""), _("a limit"), MAX_USER_LIMIT) for limit in USER_LIMITS}
+        edited = [limit for limit in USER_LIMITS if is_edited(form, limit)]
+        limits = {limit: whole(form.get(limit, ""), _("a limit"), MAX_USER_LIMIT) for limit in edited}
         return {"user": self.names["user"], "limits": limits}
 
     def more(self, form: QueryDict) -> dict[str, Any]:
-        if all(limit in form for limit in USER_LIMITS):
-            return {"limits": form.dict()}
         user = user_of(self.cluster.adapter(), self.names["user"])
-        return {"limits": user.limits if user else {}}
+        return form_values(form, {limit: user.limits.get(limit, "") if user else "" for limit in USER_LIMITS})
 
 
 class DeleteBrokerUserView(AccessView):

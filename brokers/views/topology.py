@@ -139,8 +139,8 @@ class RoutePage(DrawingPage):
         }
 
 
-def headers_of(text: str) -> Mapping[str, object]:
-    """Headers typed as ``name: value`` lines; numbers and booleans as in JSON. Raises ``ValueError``."""
+def headers_of(text: str, json_types: tuple[type, ...] = (str, int, float, bool)) -> Mapping[str, object]:
+    """Parse ``name: value`` lines. A value is text unless it is JSON of ``json_types``. Raises ``ValueError``."""
     found: dict[str, object] = {}
     for line in filter(None, map(str.strip, text.splitlines())):
         name, colon, value = line.partition(":")
@@ -152,7 +152,7 @@ def headers_of(text: str) -> Mapping[str, object]:
             raise
         except (ValueError, RecursionError):
             read = value.strip()
-        found[name.strip()] = read if isinstance(read, str | int | float | bool) else value.strip()
+        found[name.strip()] = read if isinstance(read, json_types) else value.strip()
     return found
 
 

@@ -152,19 +152,21 @@ class SetPolicyView(FormActView):
         if "pattern" not in form:
             raise Unasked
         name, priority = form.get("name", "").strip()[:LONGEST], form.get("priority", "0").strip() or "0"
-        definition = dict(headers_of(form.get("definition", "")[:4000]))
+        definition = _parse_definition(form.get("definition", ""))
         if not name or not definition:
             raise ValueError(_("A policy has a name, and sets something."))
         if not priority.lstrip("-").isdecimal() or len(priority) > 9:
             raise ValueError(_("The priority is a whole number, not %.40s") % priority)
         apply_to = form.get("apply_to", "queues")
+        # Only a key that the dialog showed can have been removed by the user.
+        removed = dict.fromkeys(_parse_definition(form.get("initial-definition", "")))
         return {
             "vhost": form.get("vhost", "/"),
             "name": name,
-            "pattern": form.get("pattern", "")[:LONGEST],
+            "pattern": form.get("pattern", ""),
             "apply_to": apply_to if apply_to in APPLY_TO else "queues",
             "priority": int(priority),
-            "definition": definition,
+            "definition": {**removed, **definition},
             "operator": bool(form.get("operator")),
         }
 
@@ -192,6 +194,7 @@ class SetPolicyView(FormActView):
                     "apply_to": policy.apply_to,
                     "priority": policy.priority,
                     "definition": definition_text(policy.definition),
+                    "initial-definition": definition_text(policy.definition),
                 }
         return {}
 
@@ -216,3 +219,7 @@ class DeletePolicyView(ActView):
     parent = ("policies",)
     retyped = "name"
     fields = "topology/_delete_policy_fields.html"
+
+
+def _parse_definition(text: str) -> dict[str, object]:
+    return dict(headers_of(text, json_types=(str, int, float, bool, list, dict)))

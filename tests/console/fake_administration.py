@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -23,6 +24,7 @@ class FakeAdministration(Administration):
         self.passwords: dict[str, str] = {"guest": "guest"}
         self.all_permissions = {("guest", "/"): Permission("guest", "/", ".*", ".*", ".*")}
         self.all_topic_permissions: dict[tuple[str, str, str], TopicPermission] = {}
+        self._hashes: dict[str, str] = {}
         self._cluster = cluster
         self._answer = answer
 
@@ -30,11 +32,22 @@ class FakeAdministration(Administration):
         self._answer()
         return tuple(self.all_vhosts[name] for name in sorted(self.all_vhosts))
 
-    def set_vhost(self, name: str, description: str = "", tags: Sequence[str] = ()) -> bool:
+    def set_vhost(
+        self,
+        name: str,
+        description: str | None = None,
+        tags: Sequence[str] | None = None,
+        default_queue_type: str | None = None,
+    ) -> bool:
         self._answer()
         new = name not in self.all_vhosts
         before = self.all_vhosts.get(name, VHost(name))
-        self.all_vhosts[name] = replace(before, description=description, tags=tuple(tags))
+        self.all_vhosts[name] = replace(
+            before,
+            description=before.description if description is None else description,
+            tags=before.tags if tags is None else tuple(tags),
+            default_queue_type=default_queue_type or before.default_queue_type,
+        )
         return new
 
     def delete_vhost(self, name: str) -> None:
@@ -65,12 +78,16 @@ class FakeAdministration(Administration):
         before = self.all_users.get(name, User(name, has_password=False))
         if password is not None:
             self.passwords[name] = password
+            self._hashes[name] = secrets.token_hex()
         self.all_users[name] = replace(
             before,
             tags=before.tags if tags is None else tuple(tags),
             has_password=before.has_password or password is not None,
         )
         return new
+
+    def password_hash(self, user: str) -> str:
+        return self._hashes.get(user, "")
 
     def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
         self._answer()
@@ -84,6 +101,8 @@ class FakeAdministration(Administration):
             raise NotFound(f"there is no user {name!r}")
         self.passwords.pop(name, None)
         self.all_users[name] = replace(self.all_users[name], has_password=False)
+        clients = self._cluster.clients()
+        clients.all_connections = [row for row in clients.all_connections if row.user != name]
 
     def delete_user(self, name: str) -> None:
         self._answer()

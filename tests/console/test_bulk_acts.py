@@ -13,7 +13,7 @@ from brokers.adapters.base import ClusterUnavailable, NotFound, QueueKey, Refuse
 from brokers.models import Cluster, Operation
 from brokers.operations import worker
 from brokers.operations.base import Job
-from brokers.operations.bulk import Many
+from brokers.operations.bulk import Action, Effect, Many
 from brokers.operations.queues import Purge
 from tests.console.fake import FakeCluster, queue
 
@@ -94,8 +94,7 @@ def test_what_does_not_go_is_counted_and_what_is_gone_is_not_done_twice(fake: Fa
         kind = Many(_Acting(act))
         steps = list(_run(kind, fake, Job(1, params, unsure=unsure)))
         assert steps[-1]["done"] == done
-        assert steps[-1]["left"] == left
-        assert "Left as they are" in kind.summary(steps[-1])
+        assert len(list(kind.verify_result(fake, params, steps[-1]))) == left
 
 
 def test_a_cluster_that_is_away_is_met_again_at_the_same_queue(fake: FakeCluster) -> None:
@@ -120,8 +119,11 @@ class _Acting(Purge):
     def __init__(self, act: Callable[[QueueKey], int]) -> None:
         self._act = act
 
-    def act(self, cluster: object, params: object) -> Callable[[QueueKey], int]:
-        return self._act
+    def act(self, cluster: object, params: object) -> Action:
+        return lambda key: Effect(self._act(key))
+
+    def check(self, cluster: object, params: object, key: QueueKey, evidence: object) -> str:
+        return ""
 
 
 def _run(kind: Many, cluster: FakeCluster, job: Job) -> list[Any]:

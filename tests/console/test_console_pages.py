@@ -165,7 +165,7 @@ def test_what_a_cluster_cannot_do_is_shown_disabled_with_the_reason(
     operator: Client, fake: FakeCluster
 ) -> None:
     assert 'id="failover"' in page(operator, "queue", "/", "hello")
-    fake.refusals = {"fail_over": "this broker is too old for it"}
+    fake.refusals = {"transfer_leadership": "this broker is too old for it"}
     html = page(operator, "queue", "/", "hello")
     assert 'id="failover"' not in html
     assert "This broker is too old for it." in html

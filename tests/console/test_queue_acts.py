@@ -100,10 +100,12 @@ def test_several_are_deleted_and_what_fails_is_told(fresh: Client, fake: FakeClu
     fake.put(queue("busy", ready=5, messages=5), queue("a/b", vhost="x/y"))
     fields = {"queue": ["~2F/hello", "~2F/busy", "x~2Fy/a~2Fb"], "if_empty": "1"}
     at = address("queues-delete")
-    operation = done(begin(fresh, at, **fields, typed="3 queues", reason="spring"))
+    begin(fresh, at, **fields, typed="3 queues", reason="spring")
+    operation = Operation.objects.get()
+    assert operation.state == Operation.State.PARTIAL
     assert set(fake.queues) == {("/", "busy"), ("/", "orders"), ("billing", "invoices")}
     assert operation.step.startswith(
-        "2 queues were deleted, with 0 ready messages. 1 queue was left as it is (busy:"
+        "Partially completed. 2 queues were deleted, with 0 ready messages. busy:"
     )
     assert "Choose queues first" in str(begin(fresh, at, typed="x", reason="x"))
     assert "there is no queue nonsense" in str(begin(fresh, at, queue="nonsense"))

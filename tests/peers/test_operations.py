@@ -45,12 +45,12 @@ NOT_BY_RABBITMQ: Final = {
 REFUSED: Final = {
     # Two are for RabbitMQ; the others take several machines (tests/cluster/test_machines.py, test_upgrades.py).
     "embedded": {"keep-history", "one-node-a-machine", "to-quorum", "upgrade"},
-    "3.10": {*NOT_BY_RABBITMQ, "failover-by-copies", "replica-change", "spread-replicas"},
+    "3.10": {*NOT_BY_RABBITMQ, "replica-change", "spread-replicas"},
     "4.2": NOT_BY_RABBITMQ,
 }
 """What each can't do; all else is done."""
 NODES: Final = {"embedded": 1, "3.10": 2, "4.2": 3}
-"""Of RabbitMQ: to fail over by copies takes three."""
+"""Of RabbitMQ: a quorum queue needs three replicas to survive the loss of one."""
 
 Example = Callable[[Trial], object]
 EXAMPLES: Final[dict[tuple[str, ...], Example]] = {}
@@ -134,20 +134,6 @@ def _(on: Trial) -> None:
     done = on.do(vhost=VHOST, name=on.kind)
     assert done["from"] == before != done["to"]
     until(lambda: on.adapter.queue(*on.queue).leader == done["to"], "the queue's page tells it")
-    assert on.count() == COUNT
-
-
-@example("failover-by-copies")
-def _(on: Trial) -> None:
-    before = _led(on)
-    done = on.do(vhost=VHOST, name=on.kind)
-    assert done["from"] == before != done["to"]
-
-    def all_tell_it() -> bool:
-        roles = {one.node: one.role for one in on.adapter.queue(*on.queue).replicas}
-        return (roles.get(done["to"]), roles.get(done["from"]), len(roles)) == ("leader", "follower", 3)
-
-    until(all_tell_it, "it has three replicas still, and another leader")
     assert on.count() == COUNT
 
 
@@ -679,7 +665,7 @@ def test_a_stream_fails_over(db: None, place: tuple[str, dict[str, Any], int]) -
     on.publish(key="stream")
     before = until(lambda: _if_led(on.adapter.queue(VHOST, "stream")), "it has a leader")
     if place[0] == "3.10":
-        pytest.skip(f"failover of a stream: {on.adapter.refusals_of(before)['fail_over']}")
+        pytest.skip(f"failover of a stream: {on.adapter.refusals_of(before)['transfer_leadership']}")
     assert on.do(vhost=VHOST, name="stream")["from"] == before.leader
     until(
         lambda: on.adapter.queue(VHOST, "stream").leader not in (None, before.leader), "another node leads it"

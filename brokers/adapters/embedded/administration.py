@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from brokers.adapters.administration import Administration, Permission, TopicPermission, User, VHost
-from brokers.adapters.base import NotFound
+from brokers.adapters.base import NotFound, Refused
 from brokers.adapters.embedded.calls import ControlCalls
 from brokers.adapters.topology import Policy
 from brokers.engine.control.rows import record
@@ -33,8 +33,23 @@ class EmbeddedAdministration(ControlCalls, Administration):
         ]
         return tuple(sorted(rows, key=lambda row: row.name))
 
-    def set_vhost(self, name: str, description: str = "", tags: Sequence[str] = ()) -> bool:
-        params = {"name": name, "description": description, "tags": list(tags)}
+    def set_vhost(
+        self,
+        name: str,
+        description: str | None = None,
+        tags: Sequence[str] | None = None,
+        default_queue_type: str | None = None,
+    ) -> bool:
+        if default_queue_type is not None:
+            raise Refused(
+                _("The embedded cluster has no default queue type: it replicates every durable queue.")
+            )
+        before = next((vhost for vhost in self.vhosts() if vhost.name == name), VHost(name))
+        params = {
+            "name": name,
+            "description": before.description if description is None else description,
+            "tags": list(before.tags if tags is None else tags),
+        }
         return bool(self._set("set_vhost", params).get("created"))
 
     def set_tracing(self, vhost: str, on: bool) -> None:
@@ -58,6 +73,12 @@ class EmbeddedAdministration(ControlCalls, Administration):
         if tags is not None:
             params["tags"] = list(tags)
         return bool(self._set("set_user", params).get("created"))
+
+    def password_hash(self, user: str) -> str:
+        for row in self._call("definitions", {}, timeout=TIMEOUT)["definitions"]["users"]:
+            if row["name"] == user:
+                return str(row["password_hash"])
+        raise NotFound(_("there is no user %r") % user)
 
     def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
         given = {name: -1 if limit is None else limit for name, limit in limits.items()}

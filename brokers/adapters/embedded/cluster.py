@@ -100,6 +100,9 @@ class EmbeddedCluster(Cluster):
     """
 
     refusals: Mapping[Capability, str] = {
+        "default_queue_type": gettext_noop(
+            "The embedded cluster has no default queue type: it replicates every durable queue."
+        ),
         "kill_leader": gettext_noop("A queue's leader is no process of its own here. Kill its node instead."),
         "shovel": gettext_noop(
             "Queues are moved by RabbitMQ's shovel, so one of the two clusters has to be RabbitMQ. An admin adds "

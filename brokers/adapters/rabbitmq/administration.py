@@ -9,7 +9,7 @@ from typing import Any, Final
 from brokers.adapters.administration import Administration, Permission, TopicPermission, User, VHost
 from brokers.adapters.base import NotFound
 from brokers.adapters.rabbitmq.management import Management, understood
-from brokers.adapters.rabbitmq.model import Row
+from brokers.adapters.rabbitmq.model import Row, table
 from brokers.adapters.topology import Policy
 
 _PATTERNS: Final = ("configure", "write", "read")
@@ -39,18 +39,52 @@ class RabbitMQAdministration(Administration):
                 queues[row["name"]],
                 connections[row["name"]],
                 bool(row.get("tracing")),
+                _default_queue_type(row),
+                bool(_metadata(row).get("protected_from_deletion")),
             )
             for row in sorted(self._api.get("vhosts"), key=_name)
         )
 
-    def set_vhost(self, name: str, description: str = "", tags: Sequence[str] = ()) -> bool:
-        return self._api.put("vhosts", name, body={"description": description, "tags": ",".join(tags)})
+    @understood()
+    def set_vhost(
+        self,
+        name: str,
+        description: str | None = None,
+        tags: Sequence[str] | None = None,
+        default_queue_type: str | None = None,
+    ) -> bool:
+        changes = {
+            "description": description,
+            "tags": None if tags is None else _encode_tags(tags),
+            "default_queue_type": default_queue_type,
+        }
+        changes = {field: value for field, value in changes.items() if value is not None}
+        try:
+            before = self._vhost_body(name)
+        except NotFound:
+            return self._api.put("vhosts", name, body=changes)
+        return {**before, **changes} != before and self._api.put("vhosts", name, body={**before, **changes})
 
     def set_tracing(self, vhost: str, on: bool) -> None:
-        # What is left out of a virtual host RabbitMQ takes away from it.
-        before = self._api.get("vhosts", vhost)
-        body = {"description": before.get("description") or "", "tags": ",".join(_tags(before.get("tags")))}
-        self._api.put("vhosts", vhost, body={**body, "tracing": on})
+        self._api.put("vhosts", vhost, body={**self._vhost_body(vhost), "tracing": on})
+
+    @understood()
+    def _vhost_body(self, name: str) -> dict[str, Any]:
+        """Return the body of a PUT that leaves a virtual host unchanged.
+
+        RabbitMQ resets the description, the tags and the default queue type if a PUT omits them. Metadata that
+        the console does not know is sent back too, in case a later release treats it in the same way.
+        """
+        row = self._api.get("vhosts", name)
+        body = {
+            **_metadata(row),
+            "description": row.get("description") or "",
+            "tags": _encode_tags(_tags(row.get("tags"))),
+            "default_queue_type": _default_queue_type(row),
+        }
+        if not body["default_queue_type"]:
+            del body["default_queue_type"]
+        return body
 
     def delete_vhost(self, name: str) -> None:
         self._api.delete("vhosts", name)
@@ -87,27 +121,32 @@ class RabbitMQAdministration(Administration):
 
     @understood()
     def set_user(self, name: str, *, password: str | None = None, tags: Sequence[str] | None = None) -> bool:
-        # What is left out of a user RabbitMQ takes away from it.
         try:
-            before: Row = self._api.get("users", name)
+            body = self._user_body(name)
         except NotFound:
-            before = {}
-        body: dict[str, Any] = {"tags": ",".join(_tags(before.get("tags")) if tags is None else tags)}
+            body = {"tags": "", "password_hash": ""}
+        if tags is not None:
+            body["tags"] = _encode_tags(tags)
         if password is not None:
-            body["password"] = password
-        else:
-            body["password_hash"] = before.get("password_hash", "")
-            if "hashing_algorithm" in before:
-                body["hashing_algorithm"] = before["hashing_algorithm"]
+            body = {"tags": body["tags"], "password": password}
         return self._api.put("users", name, body=body)
+
+    def _user_body(self, name: str) -> dict[str, Any]:
+        """Return the body of a PUT that leaves a user unchanged. RabbitMQ resets omitted fields."""
+        row = self._api.get("users", name)
+        password = {field: row[field] for field in ("password_hash", "hashing_algorithm") if field in row}
+        return {"tags": _encode_tags(_tags(row.get("tags"))), "password_hash": "", **password}
+
+    @understood()
+    def password_hash(self, user: str) -> str:
+        return str(self._api.get("users", user)["password_hash"])
 
     def set_user_limits(self, user: str, limits: Mapping[str, int | None]) -> None:
         self._put_limits("user-limits", user, limits)
 
     @understood()
     def clear_password(self, name: str) -> None:
-        before = self._api.get("users", name)
-        self._api.put("users", name, body={"tags": ",".join(_tags(before["tags"])), "password_hash": ""})
+        self._api.put("users", name, body={**self._user_body(name), "password_hash": ""})
         for row in self._connections():
             if row.get("user") == name:
                 self._close(row["name"])
@@ -182,6 +221,21 @@ def _of(rows: Sequence[Row], user: str, vhost: str) -> list[Row]:
 def _limits(value: Any) -> dict[str, int]:
     # A negative value means no limit, and an empty table may come as a list.
     return {name: limit for name, limit in dict(value or {}).items() if limit >= 0}
+
+
+def _metadata(vhost: Row) -> dict[str, Any]:
+    return table(vhost.get("metadata"))
+
+
+def _default_queue_type(vhost: Row) -> str:
+    queue_type = _metadata(vhost).get("default_queue_type") or vhost.get("default_queue_type")
+    # Some releases report the Erlang atom "undefined" for a virtual host without a default.
+    return "" if queue_type in (None, "undefined") else str(queue_type)
+
+
+def _encode_tags(tags: Sequence[str]) -> str | list[str]:
+    """Encode tags as a comma-separated string, which every release accepts, unless that would split a tag."""
+    return list(tags) if any("," in tag for tag in tags) else ",".join(tags)
 
 
 def _tags(value: object) -> tuple[str, ...]:

@@ -9,8 +9,8 @@ import asyncio
 import marshal
 import random
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -50,12 +50,14 @@ from brokers.adapters.rabbitmq.health import HealthChecks
 from brokers.adapters.rabbitmq.histories import PREFIX as HISTORY_PREFIX
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management, understood
+from brokers.adapters.rabbitmq.membership import MEMBERSHIP_QUERY, with_current_members, with_raft_status
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
 from brokers.adapters.rabbitmq.model import Row
 from brokers.adapters.rabbitmq.nodes import RabbitMQNodes
 from brokers.adapters.rabbitmq.protocols import NO_UNCOUNTED_CLIENTS, ProtocolCache, UncountedClients
+from brokers.adapters.rabbitmq.ready_counts import ReadyCounts, shared_connection
 from brokers.adapters.rabbitmq.refusals import NEWEST, REFUSALS, TRANSFER, of_type, refusals_of
-from brokers.adapters.rabbitmq.releases import NEWEST_TESTED, TELLS_PROGRESS, version_of
+from brokers.adapters.rabbitmq.releases import CHANGES_REPLICAS, NEWEST_TESTED, version_of
 from brokers.adapters.rabbitmq.replay import Replaying
 from brokers.adapters.rabbitmq.retained import RabbitMQRetained
 from brokers.adapters.rabbitmq.rows import (
@@ -119,6 +121,7 @@ class RabbitMQCluster(Cluster):
         self._management = management or Management(settings.urls, settings.user, settings.password)
         self._surveys = Surveys()
         self._protocols = ProtocolCache(self._management)
+        self._ready_counts = ReadyCounts(self._management, self._open)
         self._replays: dict[str, Replaying] = {}
         self._release = ""
         """Empty until it has said which it is; more may be refused from then on."""
@@ -137,21 +140,24 @@ class RabbitMQCluster(Cluster):
         return {**self.refusals, **more}
 
     def release_warnings(self) -> tuple[str, ...]:
-        if not self._release:
-            try:
-                self._learn(self._management.get("overview", columns="rabbitmq_version"), shovels=True)
-            except ClusterError as error:
-                return (_("The RabbitMQ version could not be read: %s") % error,)
-        if version_of(self._release)[:2] <= NEWEST_TESTED:
+        # The release is read for every plan, because this object outlives upgrades of the cluster.
+        try:
+            with understood():
+                release = str(
+                    self._management.get("overview", columns="rabbitmq_version")["rabbitmq_version"]
+                )
+        except ClusterError as error:
+            return (_("The RabbitMQ version could not be read: %s") % error,)
+        if version_of(release)[:2] <= NEWEST_TESTED:
             return ()
         text = _(
             "This cluster runs RabbitMQ %(release)s, but the console was tested only up to %(tested)s. "
             "Try the operation on a test cluster first."
         )
-        return (text % {"release": self._release, "tested": ".".join(map(str, NEWEST_TESTED))},)
+        return (text % {"release": release, "tested": ".".join(map(str, NEWEST_TESTED))},)
 
     def snapshot(self) -> Change:
-        return self._news(Known())
+        return self._news(Known(), reads_members=True)
 
     def health(self) -> Health:
         return HealthChecks(self._management).run()
@@ -174,8 +180,31 @@ class RabbitMQCluster(Cluster):
         except (NotFound, Refused):
             return ""
 
-    @understood()
     def queue(self, vhost: str, name: str) -> Queue:
+        return self._read_queue(vhost, name, needs_raft_status=False)
+
+    def raft_view(self, keys: Collection[QueueKey]) -> dict[QueueKey, Queue]:
+        queues = {}
+        for key in keys:
+            with suppress(NotFound):  # The queue was deleted.
+                queues[key] = self._read_queue(*key, needs_raft_status=True)
+        return queues
+
+    def has_queue(self, key: QueueKey) -> bool:
+        try:
+            self._management.get("queues", *key, disable_stats="true", columns="name")
+        except NotFound:
+            return False
+        return True
+
+    def batch(self) -> AbstractContextManager[None]:
+        return shared_connection()
+
+    def count_ready(self, key: QueueKey) -> int | None:
+        return self._ready_counts.count(key)
+
+    @understood()
+    def _read_queue(self, vhost: str, name: str, *, needs_raft_status: bool) -> Queue:
         get, columns = self._management.get, ",".join(QUEUE_COLUMNS)
         if not self._release:
             self._learn(get("overview", columns="rabbitmq_version"), shovels=True)
@@ -187,16 +216,22 @@ class RabbitMQCluster(Cluster):
             if row is None:
                 raise
         nodes = get("nodes", columns="name,running,being_drained")
+        status = []
+        if row.get("type") == "quorum" and version_of(self._release) >= CHANGES_REPLICAS:
+            try:
+                status = get("queues", "quorum", vhost, name, "status")
+            except ClusterError:
+                if needs_raft_status:
+                    raise
+        if status:
+            row = with_raft_status(row, status)
+        elif row.get("members"):
+            [row] = with_current_members([row], [get("queues", vhost, name, **MEMBERSHIP_QUERY)])
         uncounted = self._protocols.uncounted_clients(get("connections", **CONNECTIONS), self._release)
         queue = parse_queue(
             row, nodes_down(nodes), nodes_drained(nodes), release=self._release, uncounted=uncounted
         )
-        if queue.type != "quorum" or version_of(self._release) < TELLS_PROGRESS:
-            return queue
-        with suppress(ClusterError):  # while a leader is elected it can't say
-            status = get("queues", "quorum", vhost, name, "status")
-            return replace(queue, replicas=with_progress(queue.replicas, status))
-        return queue
+        return replace(queue, replicas=with_progress(queue.replicas, status))
 
     def recount(self, queue: Queue) -> Queue:
         if queue.exclusive or queue.type == "stream":
@@ -241,7 +276,7 @@ class RabbitMQCluster(Cluster):
         return RabbitMQClients(self._management)
 
     def topology(self) -> Topology:
-        return RabbitMQTopology(self._management)
+        return RabbitMQTopology(self._management, self._ready_counts)
 
     def administration(self) -> Administration:
         return RabbitMQAdministration(self._management)
@@ -338,7 +373,7 @@ class RabbitMQCluster(Cluster):
         return RabbitMQShovels(self._management)
 
     def node_control(self) -> Nodes:
-        return RabbitMQNodes(self._management, self.snapshot, self._settings.commands)
+        return RabbitMQNodes(self._management, self, self._settings.commands)
 
     async def watch(self) -> AsyncGenerator[Change, None]:
         pause = _RETRY_FIRST
@@ -357,13 +392,17 @@ class RabbitMQCluster(Cluster):
             yield replace(change, health=await asyncio.to_thread(self.health))
             await asyncio.sleep(max(EVERY, min(REST * took, _RETRY_MOST)))
 
-    def _news(self, known: Known) -> Change:
+    def _news(self, known: Known, *, reads_members: bool = False) -> Change:
         get = self._management.get
         overview = get("overview", columns=",".join(OVERVIEW_COLUMNS))
         nodes = get("nodes", columns=",".join(NODE_COLUMNS))
         queues = self._management.call(
             "GET", "queues", query={"columns": ",".join(QUEUE_COLUMNS)}, timeout=PATIENCE
         )
+        if reads_members:
+            listing = self._management.call("GET", "queues", query=MEMBERSHIP_QUERY, timeout=PATIENCE)
+            with understood():
+                queues = with_current_members(queues, listing)
         connections = get("connections", **CONNECTIONS)
         with understood():
             uncounted = self._protocols.uncounted_clients(connections, str(overview.get("rabbitmq_version")))

@@ -9,10 +9,12 @@ from typing import Any, ClassVar, Final, NoReturn
 
 from brokers.adapters.base import (
     Change,
+    Cluster,
     ClusterError,
     ClusterUnavailable,
     Node,
     NotFound,
+    NotNow,
     Queue,
     QueueKey,
     Refused,
@@ -22,6 +24,7 @@ from brokers.adapters.rabbitmq.commands import Commands
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.refusals import REFUSALS, refusals_of
 from brokers.adapters.rabbitmq.rows import CONNECTIONS, NODE_COLUMNS, parse_nodes
+from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 
 SETTLED: Final = 10.0
@@ -30,18 +33,19 @@ LOOK: Final = 1.0
 """Seconds between two looks at it."""
 MOST: Final = 1000
 """Moves in one answer."""
+TRANSIENT_RAFT_ERRORS: Final = ("cluster_change_not_permitted", "no_more_servers_to_try", "timeout")
+"""Errors with which a membership change fails during an election or before the previous change is committed."""
 
 
 class RabbitMQNodes(Nodes):
-    """``look`` gives the whole cluster, now; ``commands`` can run RabbitMQ's own."""
+    """Reads the current state from ``cluster``. ``commands`` runs RabbitMQ's CLI tools, if configured."""
 
     drain_stops: ClassVar[bool] = True
 
-    def __init__(
-        self, management: Management, look: Callable[[], Change], commands: Commands | None = None
-    ) -> None:
+    def __init__(self, management: Management, cluster: Cluster, commands: Commands | None = None) -> None:
         self._management = management
-        self._look = look
+        self._look = cluster.snapshot
+        self._raft_view = cluster.raft_view
         self._commands = commands
 
     def usage(self, node: str) -> Usage:
@@ -80,10 +84,20 @@ class RabbitMQNodes(Nodes):
 
     def add_replica(self, queue: QueueKey, node: str) -> None:
         self._check_release()
-        self._management.post(*_replicas_of(queue), "add", body={"node": node})
+        try:
+            self._management.post(*_replicas_of(queue), "add", body={"node": node})
+        except Refused as error:
+            if any(reason in str(error) for reason in TRANSIENT_RAFT_ERRORS):
+                raise NotNow(str(error)) from error
+            raise
 
     def remove_replica(self, queue: QueueKey, node: str) -> None:
         self._check_release()
+        # RabbitMQ removes any member but the last, even if the remaining ones cannot form a majority.
+        current = self._raft_view([queue]).get(queue)
+        if current is not None and not current.has_majority_without(node):
+            text = _("Without its replica on %(node)s, %(queue)s would have no majority of replicas online")
+            raise NotNow(text % {"queue": queue_name(*queue), "node": node})
         self._management.call("DELETE", *_replicas_of(queue), "delete", body={"node": node})
 
     def _check_release(self) -> None:

@@ -6,12 +6,17 @@ from collections.abc import Mapping
 from typing import Final
 
 from brokers.adapters.base import Capability
-from brokers.adapters.rabbitmq.releases import CHANGES_REPLICAS, RESTARTS_STREAMS, version_of
+from brokers.adapters.rabbitmq.releases import (
+    CHANGES_REPLICAS,
+    RESTARTS_STREAMS,
+    SETS_DEFAULT_QUEUE_TYPE,
+    version_of,
+)
 from brokers.shared.translatable import gettext_noop as _
 
 TRANSFER: Final = _(
-    "RabbitMQ's management API can't move the leader of one queue. Let this console run RabbitMQ's commands "
-    "(Settings, Clusters), or rebalance the cluster"
+    "RabbitMQ's management API cannot transfer the leadership of a single queue. Let the console run RabbitMQ's "
+    "commands (Settings, Clusters), or use Rebalance to spread all leaders"
 )
 REFUSALS: Final[Mapping[Capability, str]] = {
     "archive": _(
@@ -25,7 +30,6 @@ REFUSALS: Final[Mapping[Capability, str]] = {
     ),
     "tell_lag": _("RabbitMQ does not tell how far a queue's copies are behind its leader"),
     "tell_pace": _("RabbitMQ does not tell how busy the processors and disks of its nodes are"),
-    "fail_over": TRANSFER,
     "transfer_leadership": TRANSFER,
     "drain": _(
         "RabbitMQ's management API can't drain a node. Let this console run RabbitMQ's commands (Settings, "
@@ -57,7 +61,8 @@ _NO_LEADER_PROCESS: Final = _(
     "Only the leader of a quorum queue can be killed by itself. Kill its node instead."
 )
 _OLD_STREAM: Final = _("RabbitMQ hands over the leaders of streams from release 3.12 on")
-_BY_COMMANDS: Final = frozenset({"fail_over", "transfer_leadership", "drain", "drill"})
+_DEFAULT_QUEUE_TYPE: Final = _("Setting the default queue type requires RabbitMQ 3.13 or later.")
+_BY_COMMANDS: Final = frozenset({"transfer_leadership", "drain", "drill"})
 NEWEST: Final = "4.0"
 """A release that can do all that any can."""
 
@@ -68,9 +73,10 @@ def refusals_of(release: str, *, commands: bool = False, shovels: bool = False) 
     found = {name: why for name, why in REFUSALS.items() if not (commands and name in _BY_COMMANDS)}
     if not shovels:
         found["shovel"] = SHOVEL
+    if version_of(release) < SETS_DEFAULT_QUEUE_TYPE:
+        found["default_queue_type"] = _DEFAULT_QUEUE_TYPE
     if version_of(release) < CHANGES_REPLICAS:
         return {**found, "change_replicas": _REPLICAS}
-    found.pop("fail_over", None)  # a quorum queue elects another leader when that one's copy is taken away
     return found
 
 
@@ -80,10 +86,8 @@ def of_type(queue_type: str, release: str, *, commands: bool) -> Mapping[Capabil
         return {}
     found: dict[Capability, str] = {"change_replicas": _COPIES, "kill_leader": _NO_LEADER_PROCESS}
     if queue_type != "stream":
-        return {**found, "fail_over": _ON_ONE_NODE, "transfer_leadership": _ON_ONE_NODE}
+        return {**found, "transfer_leadership": _ON_ONE_NODE}
     found["peek"] = STREAM
-    if not commands:
-        return {**found, "fail_over": TRANSFER}
-    if version_of(release) < RESTARTS_STREAMS:
-        return {**found, "fail_over": _OLD_STREAM, "transfer_leadership": _OLD_STREAM}
+    if commands and version_of(release) < RESTARTS_STREAMS:
+        return {**found, "transfer_leadership": _OLD_STREAM}
     return found

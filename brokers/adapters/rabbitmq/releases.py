@@ -15,9 +15,9 @@ NATIVE_AMQP_1_0: Final = (4, 0)
 RESTARTS_STREAMS: Final = (3, 12)
 """From here on a stream can be restarted with another leader."""
 CHANGES_REPLICAS: Final = (3, 13)
-"""From here on every management API can change the replicas of quorum queues; that of a late 3.12 can, too."""
-TELLS_PROGRESS: Final = (4, 0)
-"""From here on the management API tells how far the copies of one quorum queue are."""
+"""From this release on, the management API changes the members of quorum queues and reports their Raft status."""
+SETS_DEFAULT_QUEUE_TYPE: Final = (3, 13)
+"""From this release on, the management API reliably stores the default queue type of a virtual host."""
 LIMITS_DELIVERIES: Final = (4, 0)
 """From here on quorum queues have a delivery limit that nobody set, and a negative one is none."""
 MIRRORS_NO_QUEUES: Final = (4, 0)
@@ -31,7 +31,7 @@ LOCAL_SHOVELS: Final = (4, 2)
 def version_of(text: str) -> tuple[int, ...]:
     """``4.1.2-rc.1`` as numbers that compare; what is no number ends it."""
     numbers = []
-    for part in text.partition("-")[0].split("."):
+    for part in text.partition("-")[0].partition("+")[0].split("."):
         if not part.isdecimal():
             break
         numbers.append(int(part))

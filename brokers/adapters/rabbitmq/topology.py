@@ -15,6 +15,7 @@ from brokers.adapters.rabbitmq.definitions import EMBEDDED
 from brokers.adapters.rabbitmq.management import DOTS, Management, understood
 from brokers.adapters.rabbitmq.model import Row, build, table
 from brokers.adapters.rabbitmq.policies import behavior_in, by_operator_policy, in_force, policy_of
+from brokers.adapters.rabbitmq.ready_counts import ReadyCounts
 from brokers.adapters.rabbitmq.route import route
 from brokers.adapters.topology import Arguments, Binding, Exchange, InForce, Kind, Policy, Routed, Topology
 from brokers.engine.core.model.arguments import canonical
@@ -44,8 +45,9 @@ UNFIT: Final[Mapping[str, frozenset[str]]] = {
 class RabbitMQTopology(Topology):
     """See ``Management``."""
 
-    def __init__(self, management: Management) -> None:
+    def __init__(self, management: Management, ready_counts: ReadyCounts | None = None) -> None:
         self._api = management
+        self._ready_counts = ready_counts or ReadyCounts(management)
 
     # -- looking --------------------------------------------------------------------------------------
 
@@ -200,20 +202,14 @@ class RabbitMQTopology(Topology):
         return name
 
     def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
-        """How many is what RabbitMQ last knew: its answer doesn't say."""
-        ready = self._ready(queue)
+        ready = self._ready_counts.count(queue) or 0  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, **_only({"if-empty": if_empty, "if-unused": if_unused}))
         return ready
 
     def purge(self, queue: QueueKey) -> int:
-        """How many is what RabbitMQ last knew: its answer doesn't say."""
-        ready = self._ready(queue)
+        ready = self._ready_counts.count(queue) or 0  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, "contents")
         return ready
-
-    @understood()
-    def _ready(self, queue: QueueKey) -> int:
-        return int(self._api.get("queues", *queue).get("messages_ready") or 0)
 
     def declare_exchange(self, exchange: Exchange) -> None:
         names = ("type", "durable", "auto_delete", "internal", "arguments")

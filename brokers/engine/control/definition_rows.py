@@ -54,6 +54,10 @@ class VHost:
     queues: int = 0
     connections: int = 0
     tracing: bool = False
+    default_queue_type: str = ""
+    """The type of queues that are declared without ``x-queue-type``. Empty if the broker does not report one."""
+    is_protected: bool = False
+    """True if the broker refuses to delete the virtual host."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,48 @@
+"""Comparisons that the ``verify_result`` methods of operations on definitions share."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Final, Self, cast
+
+from brokers.shared.translatable import Text
+from brokers.shared.translatable import gettext as _
+
+METADATA_TIMEOUT_S: Final = 5.0
+"""Time for a committed change to reach the node that answers the read-back."""
+
+
+class Settled(Text):
+    """A problem that waiting cannot resolve, such as a request that the broker rejected."""
+
+    def __new__(cls, text: str) -> Self:
+        return cast(Self, super().__new__(cls, text, getattr(text, "source", None)))
+
+
+def differences(name: str, stored: object | None, expected: Mapping[str, object]) -> Iterator[str]:
+    """Yield a sentence for each attribute of the record ``stored`` that is not as ``expected``."""
+    if stored is None:
+        yield _("%s does not exist, although the broker accepted the request.") % name
+        return
+    for field, value in expected.items():
+        actual = getattr(stored, field)
+        if isinstance(actual, tuple):  # Tags, whose order has no meaning.
+            actual, value = sorted(set(actual)), sorted(set(value))  # type: ignore[call-overload]
+        if actual != value:
+            yield _("%(name)s: %(field)s is %(actual)s instead of %(expected)s.") % {
+                "name": name,
+                "field": field,
+                "actual": format_value(actual),
+                "expected": format_value(value),
+            }
+
+
+def still_exists(name: str, stored: object | None) -> Iterator[str]:
+    """Yield a sentence unless the record ``stored`` is None."""
+    if stored is not None:
+        yield _("%s still exists, although the broker accepted the request to delete it.") % name
+
+
+def format_value(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
