@@ -17,7 +17,7 @@ from django.forms import BaseForm
 from django.http import QueryDict
 from django.template.base import FilterExpression, Variable, VariableDoesNotExist
 from django.template.context import BaseContext, Context
-from django.template.defaultfilters import default
+from django.template.defaultfilters import default, default_if_none
 from django.templatetags.i18n import BlockTranslateNode
 
 from mqconsole import paths
@@ -37,7 +37,7 @@ def install() -> None:
     active: dict[int, tuple[FilterExpression, bool]] = {}
 
     def expression(self: FilterExpression, context: Context, ignore_failures: bool = False) -> Any:
-        has_default = bool(self.filters) and self.filters[0][0] is default
+        has_default = bool(self.filters) and self.filters[0][0] in (default, default_if_none)
         outer = active.get(id(context))
         active[id(context)] = (self, ignore_failures or has_default)
         try:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Literal, Self
 
 from brokers.adapters.health import Health
 from brokers.engine.control import rows
@@ -150,6 +150,18 @@ class Queue(rows.Queue):
         lags = [replica.behind for replica in self.replicas if replica.role in ("follower", "learner")]
         return max((lag for lag in lags if lag is not None), default=None)
 
+    def with_counts(self, ready: int, consumers: int) -> Self:
+        """Return a copy with these counts. Its size is scaled from the statistics, and None if they have none."""
+        messages = ready + (self.unacked or 0)
+        size = None if messages else 0
+        if self.messages and self.bytes is not None:
+            size = self.bytes * messages // self.messages
+        return replace(self, ready=ready, messages=messages, bytes=size, consumers=consumers)
+
+    def without_counts(self) -> Self:
+        """Return a copy whose message counts are unknown."""
+        return replace(self, ready=None, messages=None, bytes=None)
+
 
 @dataclass(frozen=True, slots=True)
 class Change:
@@ -250,8 +262,15 @@ class Cluster(ABC):
         """One queue, now. Raises ``NotFound``."""
 
     def recount(self, queue: Queue) -> Queue:
-        """Return ``queue`` with current message and consumer counts, for brokers whose statistics lag."""
-        return queue
+        """Return ``queue`` with current counts instead of statistics. They are None if it is deleted or down."""
+        try:
+            return self.queue(*queue.key)
+        except NotFound:
+            return queue.without_counts()
+
+    def recount_all(self, queues: Sequence[Queue]) -> list[Queue]:
+        with self.batch():
+            return [self.recount(queue) for queue in queues]
 
     def has_queue(self, key: QueueKey) -> bool:
         try:
@@ -264,7 +283,7 @@ class Cluster(ABC):
         """Return a queue's current number of ready messages, or None if it is unknown. Raises ``NotFound``."""
         return self.queue(*key).ready
 
-    def batch(self) -> AbstractContextManager[None]:
+    def batch(self) -> AbstractContextManager[object]:
         """Return a context in which this thread's calls may share a connection. It must not stay idle for long."""
         return nullcontext()
 

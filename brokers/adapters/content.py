@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Final, NamedTuple
+from typing import ClassVar, Final
 
 from brokers.adapters.base import Queue, QueueKey
 from brokers.adapters.definition_items import Definitions as Definitions
@@ -91,13 +91,6 @@ class Imported:
         return list(map(str, self.rejected))
 
 
-class Backlog(NamedTuple):
-    """The current number of a queue's ready messages (of a stream: all messages) and of its consumers."""
-
-    ready: int
-    consumers: int
-
-
 FOREVER: Final = 1 << 63
 """A position after all messages."""
 STALE: Final = 10
@@ -133,10 +126,6 @@ class Content(ABC):
     def exports(self, section: str, row: Row) -> bool:
         """Return False for a queue or an exchange that ``definitions`` omits even when it exists."""
         return True
-
-    @abstractmethod
-    def backlog(self, queue: QueueKey) -> Backlog:
-        """Ask the queue itself for its counts, rather than cached statistics. Raises ``NotFound``."""
 
     def saved(self, queues: Iterable[Queue]) -> list[Queue]:
         """Those of all the cluster's ``queues`` whose messages can be read; leader and replicas are whom to ask."""

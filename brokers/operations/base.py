@@ -114,16 +114,12 @@ def _checked(plan: Planning) -> Planning:
 
 def _with_risks(plan: Plan, risks: tuple[Risk, ...], params: Params) -> Plan:
     """Add ``risks`` to ``plan``, and refuse it unless ``params`` accept all of them."""
+    if accepted := params.get("accept_risks"):  # The run checks them again, because settings can change.
+        plan = replace(plan, params={**plan.params, "accept_risks": list(accepted)})
     if not risks:
         return plan
-    return replace(
-        plan,
-        risks=risks,
-        refusal=risk_refusal(risks, params),
-        basis={**plan.basis, "risks": types_of(risks)},
-        # Only the risks that the plan showed count as accepted while the operation runs.
-        params={**plan.params, "accept_risks": types_of(risks)},
-    )
+    basis = {**plan.basis, "risks": types_of(risks)}
+    return replace(plan, risks=risks, refusal=risk_refusal(risks, params), basis=basis)
 
 
 def is_search(params: Params) -> bool:
@@ -204,13 +200,13 @@ class Kind(ABC):
         """Return the risks of a run with the planned ``params``. Raises ``ClusterError``."""
         return ()
 
+    @abstractmethod
     def verify_result(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
         """Read the outcome of a run back from the authoritative source, and return a sentence per discrepancy.
 
         The framework calls this after every run, possibly several times, so it must not change anything. Cached
         statistics are not authoritative. Raises ``ClusterError``.
         """
-        return ()
 
     def has_partial_success(self, params: Params, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
         """Return whether a run with these ``problems`` achieved a part of its goal, and did not simply fail."""

@@ -7,7 +7,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
 from django.utils.functional import Promise
@@ -230,15 +230,8 @@ def with_current_counts(cluster: Cluster, queues: Sequence[Queue]) -> list[Queue
     """Replace the message counts of a few queues, which may be seconds old, with the current ones."""
     if len(queues) > MAX_COUNTED_QUEUES:
         return list(queues)
-    current = []
     with cluster.batch():
-        for queue in queues:
-            ready = cluster.count_ready(queue.key) if queue.led and queue.type != "stream" else None
-            if ready is None or ready == queue.ready:
-                current.append(queue)
-            else:
-                current.append(replace(queue, ready=ready, messages=ready + (queue.unacked or 0)))
-    return current
+        return [cluster.recount(queue) if queue.led and queue.type != "stream" else queue for queue in queues]
 
 
 def basis_of(queues: Iterable[Queue]) -> dict[str, Any]:

@@ -257,7 +257,10 @@ def _priority_risk(transfer: Transfer) -> str:
     if source is None or destination.priorities in (source.priorities, Priorities()):
         return ""
     if transfer.priorities is None:
-        return _("it orders messages by the priority property differently than the source does.")
+        return _(
+            "it orders messages by priority differently than the source does, and not all messages could be "
+            "inspected. Accept this risk if publishers do not set the priority property."
+        )
     if len({destination.priorities.level_of(priority) for priority in transfer.priorities}) <= 1:
         return ""
     return _("the messages have different priorities, and it orders them differently than the source does.")

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, Final, TypedDict
 
 from brokers import models
+from brokers.adapters.amqp10 import is_converted
 from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL, Query
 from brokers.adapters.messages import Message
@@ -26,9 +27,6 @@ MAX_SINGLE_LOOKUPS: Final = 20
 RECHECK_INTERVAL_S: Final = 1.0
 RECHECK_BACKOFF_FACTOR: Final = 4
 KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})
-AMQP10_TYPE: Final = "amqp-1.0"
-AMQP10_HEADER_PREFIXES: Final = ("x-amqp-1.0-", "x-opt-")
-"""RabbitMQ derives these from AMQP 1.0 sections (rabbitmq.com/docs/conversions)."""
 
 
 class Load(TypedDict):
@@ -56,9 +54,7 @@ class Sample:
         properties = message["properties"]
         priority = properties.get("priority")
         self.priorities.add(priority if isinstance(priority, int) else 0)
-        self.amqp10_messages += properties.get("type") == AMQP10_TYPE or any(
-            name.startswith(AMQP10_HEADER_PREFIXES) for name in message["headers"]
-        )
+        self.amqp10_messages += is_converted(properties.get("type"), message["headers"])
 
     @property
     def uninspected(self) -> int:
@@ -163,7 +159,7 @@ def planned(loads: Mapping[str, Load], sample: Sample, origins: Iterable[str]) -
     return {
         "destinations": dict(loads),
         "returns_to": sorted(loads.keys() & set(origins)),
-        "priorities": sorted(sample.priorities),
+        "priorities": None if sample.uninspected else sorted(sample.priorities),
     }
 
 
@@ -184,7 +180,7 @@ class Destinations:
             return []
         source = self._cluster.queue(self._params["vhost"], self._params["name"])
         behaviors = self._cluster.topology().behaviors([source, *queues])
-        transfers = []
+        transfers, priorities = [], self._params["priorities"]
         for queue in queues:
             load, behavior = self._loads[queue.name], behaviors[queue.key]
             transfers.append(
@@ -194,7 +190,7 @@ class Destinations:
                     load["messages"],
                     load["bytes"],
                     source=behavior if queue.name in self._params["returns_to"] else behaviors[source.key],
-                    priorities=frozenset(self._params["priorities"]),
+                    priorities=None if priorities is None else frozenset(priorities),
                 )
             )
         return transfers

@@ -1,16 +1,17 @@
-"""Reads the exact counts of queues and the properties of their messages, without putting a message at risk."""
+"""Reads the properties of the messages in queues, without putting a message at risk."""
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
+from brokers.adapters.amqp10 import is_converted
 from brokers.adapters.amqp_client import AmqpClient
-from brokers.adapters.base import Cluster, ClusterError, NotFound, Queue
+from brokers.adapters.base import Cluster, ClusterError, Queue
 from brokers.adapters.shovels import Endpoint
 from brokers.adapters.topology import QueueBehavior
 from brokers.operations.move_plan import clients_reaching
@@ -28,8 +29,6 @@ BATCH_BYTES: Final = 32 << 20
 MAX_PLAN_BYTES: Final = 256 << 20
 """Bytes of one queue that a plan reads. RabbitMQ holds them as unacknowledged until the inspection ends."""
 DELIVERY_TIMEOUT_S: Final = 2.0
-AMQP10_TYPE: Final = "amqp-1.0"
-"""The ``type`` property that RabbitMQ gives a message whose AMQP 1.0 body has no AMQP 0-9-1 equivalent."""
 
 
 @dataclass(slots=True)
@@ -40,6 +39,8 @@ class Contents:
     bytes: int = 0
     is_complete: bool = False
     """True if all messages were inspected."""
+    has_unread_backlog: bool = False
+    """True if ready messages were not inspected. Unacknowledged ones are expected to be consumed."""
     priorities: list[int] = field(default_factory=list)
     has_expiration: bool = False
     has_user_id: bool = False
@@ -57,68 +58,17 @@ class Contents:
             self.priorities.append(priority)
         self.has_expiration |= properties.get("expiration") is not None
         self.has_user_id |= properties.get("user_id") is not None
-        self.has_amqp10 |= properties.get("type") == AMQP10_TYPE
+        self.has_amqp10 |= is_converted(properties.get("type"), properties.get("headers"))
 
     def known_priorities(self, source: QueueBehavior) -> frozenset[int | None] | None:
-        """Return ``Transfer.priorities``. Unread messages are assumed to have priorities in a priority queue."""
-        if source.priorities.max_priority and not self.is_complete:
+        """Return the value for ``Transfer.priorities``."""
+        if self.has_unread_backlog or (source.priorities.max_priority and not self.is_complete):
             return None
         return frozenset(self.priorities)
 
 
 def as_json(contents: Mapping[str, Contents]) -> dict[str, Any]:
     return {name: asdict(entry) for name, entry in contents.items()}
-
-
-def with_counts(queue: Queue, ready: int, consumers: int) -> Queue:
-    """Return ``queue`` with exact counts. The size is scaled from the statistics, and None if they have none."""
-    messages = ready + (queue.unacked or 0)
-    size = None if messages else 0
-    if queue.messages and queue.bytes is not None:
-        size = queue.bytes * messages // queue.messages
-    return replace(queue, ready=ready, messages=messages, bytes=size, consumers=consumers)
-
-
-class QueueCounter:
-    """Counts messages and consumers with a passive ``queue.declare``, which is current and covers all protocols.
-
-    If the console cannot connect to the virtual host, the counts remain those of the statistics.
-    """
-
-    def __init__(self, cluster: Cluster, vhost: str) -> None:
-        self._cluster, self._vhost = cluster, vhost
-        self._client: AmqpClient | None = None
-        self._can_connect = True
-
-    def client(self) -> AmqpClient | None:
-        if self._can_connect and (self._client is None or self._client.closed):
-            try:
-                self._client = self._cluster.connector(vhost=self._vhost)()
-            except ClusterError as error:
-                logger.info("no AMQP connection to count the queues of %r: %s", self._vhost, error)
-                self._client, self._can_connect = None, False
-        return self._client
-
-    def refresh(self, queue: Queue) -> Queue:
-        """Return ``queue`` with exact counts, which are None if it is unavailable. Raises ``ClusterError``."""
-        if queue.type == "stream" or (client := self.client()) is None:
-            return queue
-        try:
-            return with_counts(queue, *client.count(queue.name))
-        except NotFound:  # Also the reply for a classic queue whose node is down.
-            return replace(queue, ready=None, messages=None, bytes=None)
-
-    def close(self) -> None:
-        if self._client is not None:
-            self._client.close()
-
-
-def count_exactly(cluster: Cluster, queues: Sequence[Queue]) -> list[Queue]:
-    """Return ``queues``, which are of one virtual host, with exact counts."""
-    if not queues:
-        return []
-    with closing(QueueCounter(cluster, queues[0].vhost)) as counter:
-        return [counter.refresh(queue) for queue in queues]
 
 
 def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Contents]:
@@ -128,21 +78,23 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Conte
     if not filled:
         return contents
     behaviors, deadline = cluster.topology().behaviors(filled), time.monotonic() + PLAN_TIMEOUT_S
-    with closing(QueueCounter(cluster, filled[0].vhost)) as counter:
-        for queue in filled:
-            if time.monotonic() > deadline:
-                break
-            entry = contents[queue.name]
-            if not cluster.messages().takes:
-                batches = _browse(cluster, queue, entry)
-            elif _can_requeue(queue, behaviors[queue.key]) and (client := counter.client()):
-                batches = consume_and_requeue(client, queue, entry)
-            else:
-                continue
+    for queue in filled:
+        if time.monotonic() > deadline:
+            break
+        entry = contents[queue.name]
+        if not cluster.messages().takes:
+            batches = _browse(cluster, queue, entry)
+        elif _can_requeue(queue, behaviors[queue.key]):
+            batches = _consume(cluster, queue, entry)
+        else:
+            continue
+        with closing(batches):
             for _batch in batches:
                 if time.monotonic() > deadline or entry.bytes > MAX_PLAN_BYTES:
-                    counter.close()  # The broker requeues the deliveries.
                     break
+    for queue in filled:
+        entry = contents[queue.name]
+        entry.has_unread_backlog = not entry.is_complete and entry.inspected < (queue.ready or 0)
     return contents
 
 
@@ -154,7 +106,17 @@ def _can_requeue(queue: Queue, behavior: QueueBehavior) -> bool:
     )
 
 
-def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Iterator[None]:
+def _consume(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[None]:
+    try:
+        client = cluster.connector(vhost=queue.vhost)()
+    except ClusterError as error:  # The plan reports the queue as not inspected.
+        logger.info("no AMQP connection to inspect the queue %r: %s", queue.key, error)
+        return
+    with closing(client):
+        yield from consume_and_requeue(client, queue, contents)
+
+
+def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[None]:
     position: int | None = 0
     while position is not None:
         page = cluster.messages().peek(queue.key, first=position, count=BATCH_SIZE, max_bytes=0)
@@ -179,7 +141,7 @@ def consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) ->
         tag, received = client.consume(queue.name, prefetch), 0
         while received < prefetch and (delivery := client.next(DELIVERY_TIMEOUT_S)):
             properties = delivery.properties
-            names = ("priority", "expiration", "user_id", "type")
+            names = ("priority", "expiration", "user_id", "type", "headers")
             contents.add({name: getattr(properties, name) for name in names}, len(delivery.body))
             received += 1
         client.leave(tag)

@@ -33,10 +33,8 @@ from brokers.operations.inspection import (
     Contents,
     alteration_risks,
     as_json,
-    count_exactly,
     describe_inspection,
     inspect_queues,
-    uninspected,
 )
 from brokers.operations.move_plan import (
     Arrival,
@@ -59,7 +57,7 @@ from brokers.operations.move_run import (
 from brokers.operations.move_way import QUIET, TYPES, Passage, carrier, under_way
 from brokers.operations.parameters import TEXT, optional, takes
 from brokers.operations.placement import some
-from brokers.operations.risks import ACCEPT_RISKS
+from brokers.operations.risks import ACCEPT_RISKS, Risk
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
@@ -86,7 +84,8 @@ class Move(MessageTransfer):
 def _with_inspection(plan: Plan, row: models.Cluster, passage: Passage, queues: Sequence[Queue]) -> Plan:
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(passage.source, queues)
-    lines, warnings = list(describe_inspection(passage.source, contents)), []
+    lines = list(describe_inspection(passage.source, contents))
+    risks = list(alteration_risks(passage.source, queues, contents, lossy_publishers(passage)))
     if row.kind == models.Cluster.Kind.RABBITMQ:
         lines.append(
             _(
@@ -94,25 +93,24 @@ def _with_inspection(plan: Plan, row: models.Cluster, passage: Passage, queues: 
                 "properties that AMQP 0-9-1 lacks, and not all such messages can be recognized."
             )
         )
-    if names := uninspected(contents):
-        text = _(
-            "Not all messages of %s could be inspected safely, so they were not checked for priorities or AMQP 1.0 "
-            "properties. A quorum queue of RabbitMQ 4 delivers priorities above 4 ahead of other messages."
-        )
-        warnings.append(text % some(names))
+        if names := [name for name, entry in contents.items() if entry.has_unread_backlog]:
+            text = _(
+                "%s: the messages cannot all be inspected safely, and any that were published with AMQP 1.0 or "
+                "MQTT 5 would lose properties. Accept this risk if all publishers use AMQP 0-9-1."
+            )
+            risks.append(Risk("alteration", text % some(names)))
     return replace(
         plan,
         lines=(*plan.lines, *lines),
-        warnings=(*plan.warnings, *warnings),
         params={**plan.params, "contents": as_json(contents)},
-        risks=tuple(alteration_risks(passage.source, queues, contents, lossy_publishers(passage))),
+        risks=tuple(risks),
     )
 
 
 def _planned_sources(passage: Passage, params: Params, names: Sequence[str]) -> list[Queue]:
     """Return the source queues with exact counts, and with exact sizes if the plan inspected all messages."""
     sources = []
-    for queue in count_exactly(passage.source, find_queues(passage.source, passage.origin, names)):
+    for queue in passage.source.recount_all(find_queues(passage.source, passage.origin, names)):
         contents = Contents.of(params, queue.name)
         is_exact = contents.is_complete and contents.inspected >= (queue.messages or 0)
         sources.append(
@@ -166,7 +164,7 @@ class MoveQueue(QueueKind, Move):
         arrival = Arrival.of(queue, cluster.topology(), there, fixed["to_vhost"], fixed["type"])
         passage = Passage(cluster, other, fixed)
         refuse(queue_limit_refusal(there, fixed["to_vhost"], int(arrival.existing is None)))
-        [queue] = count_exactly(cluster, [queue])
+        [queue] = cluster.recount_all([queue])
         words = {
             "messages": counted.messages(queue.messages or 0),
             "time": takes_about(queue.messages or 0),
@@ -200,7 +198,7 @@ class MoveQueue(QueueKind, Move):
         passage = Passage.of(cluster, params)
         for source in _planned_sources(passage, params, [params["name"]]):
             arrival = Arrival.of(source, cluster.topology(), passage.target, passage.end, params["type"])
-            existing = count_exactly(passage.target, [arrival.existing] if arrival.existing else [])
+            existing = passage.target.recount_all([arrival.existing] if arrival.existing else [])
             pair = source, next(iter(existing), arrival.destination)
             exchanges = [exchange.name for exchange in arrival.exchanges]
             yield from describe_transfers(passage, params, [pair], new_exchanges=exchanges).values()
@@ -274,7 +272,7 @@ class MoveVHost(Move):
         present, fitting = content.definitions()[1], content.fitting(given)
         found, to_rabbitmq = difference(fitting, present), other.kind == models.Cluster.Kind.RABBITMQ
         refuse(queue_limit_refusal(passage.target, vhost, len(found.missing.get("queues", ()))))
-        moving = count_exactly(cluster, moving)
+        moving = cluster.recount_all(moving)
         messages = sum(queue.messages or 0 for queue in moving)
         words = {
             "cluster": other.name,
@@ -329,7 +327,7 @@ class MoveVHost(Move):
         }
         policies = [policy for policy in _policies(definitions) if (policy.name, policy.operator) not in kept]
         existing = [queue for queue in _queues(passage.target, passage.end) if not queue.exclusive]
-        existing = count_exactly(passage.target, existing)
+        existing = passage.target.recount_all(existing)
         destinations = {
             entry["name"]: planned_queue(
                 passage.end, entry["name"], entry["arguments"], is_durable=entry.get("durable", True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import replace
 from functools import cache
 from typing import Any, Final
@@ -15,7 +14,7 @@ from brokers.adapters.topology import Overflow, Policy
 from brokers.operations import counted, move_way
 from brokers.operations.base import Params, Step
 from brokers.operations.conservation import Tally, Transfer, preflight
-from brokers.operations.inspection import Contents, QueueCounter, alteration_risks, count_exactly
+from brokers.operations.inspection import Contents, alteration_risks
 from brokers.operations.move_plan import Users, has_exchange, shovels_of
 from brokers.operations.move_way import DELETED, MoveProgress, Passage, Way, outage
 from brokers.operations.risks import risk_refusal
@@ -127,12 +126,10 @@ class MoveRun:
         self._message_bytes: dict[str, int] = dict(cursor.get("message_bytes", {}))
         self._limits: dict[str, list[int | None]] = dict(cursor.get("limits", {}))
         """The length limits of each destination at the time when its shovel was started."""
-        self._source_counter = QueueCounter(passage.source, passage.origin)
-        self._target_counter = QueueCounter(passage.target, passage.end)
 
     def steps(self) -> Generator[Step, None, dict[str, Any]]:
         """Yield a step per poll, and return the last cursor."""
-        with closing(self._source_counter), closing(self._target_counter):
+        with self._passage.source.batch(), self._passage.target.batch():
             while not self._progress.over and not (self._failed and len(self._failed) == len(self._ways)):
                 began = time.monotonic()
                 step = self._poll()
@@ -190,8 +187,8 @@ class MoveRun:
                 self._fail(source.name, _(DELETED))
                 continue
             # The destination is counted first, so that a message that moves in between is not counted twice.
-            destination = self._target_counter.refresh(destinations[source.name])
-            pairs.append(self._with_sizes(self._source_counter.refresh(source), destination))
+            destination = passage.target.recount(destinations[source.name])
+            pairs.append(self._with_sizes(passage.source.recount(source), destination))
         return pairs
 
     def _with_sizes(self, source: Queue, destination: Queue) -> tuple[Queue, Queue]:
@@ -251,7 +248,7 @@ class MoveRun:
         for source in sources:
             name, transfer = source.name, transfers[source.name]
             destination = transfer.destination
-            consumers = max(0, source.consumers - (self._ways[name].name in started))
+            consumers = max(0, (source.consumers or 0) - (self._ways[name].name in started))
             total += consumers
             can_expire = Contents.of(self._params, name).has_expiration or (
                 transfer.source is not None and transfer.source.ttl is not None
@@ -324,7 +321,7 @@ def _progress_rows(sources: Iterable[Queue], users: Users) -> list[list[object]]
 
 
 def _moved_queues(cluster: Cluster, vhost: str, result: Mapping[str, Any]) -> dict[str, Queue]:
-    queues = count_exactly(cluster, find_queues(cluster, vhost, list(result["baselines"])))
+    queues = cluster.recount_all(find_queues(cluster, vhost, list(result["baselines"])))
     return {queue.name: queue for queue in queues}
 
 

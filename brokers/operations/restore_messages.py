@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from brokers.adapters.base import Cluster, NotFound, Queue, QueueKey, Refused
+from brokers.adapters.base import Cluster, Queue, QueueKey
 from brokers.adapters.content import FOREVER, SourceKey
 from brokers.adapters.definition_items import Definitions, label_of, policies_in
 from brokers.adapters.entries import priorities_in
@@ -39,7 +39,7 @@ def transfers_of(
         saved, key = target.saved, (target.key[0], target.key[1])
         queue, behavior, source = queues[key], behaviors[key], sources[saved.vhost, saved.name]
         if key in existing and behavior.is_bounded:
-            queue = _with_current_count(cluster, queue)
+            queue = cluster.recount(queue)
         priorities = None
         if behavior.priorities not in (source.priorities, Priorities()):
             budget -= sum(part.raw for part in saved.parts)
@@ -62,19 +62,12 @@ def _affected_by_policies(
         )
         # Counting needs a connection per queue, so it is done only where the count can matter.
         if unknown.source != unknown.behavior and any(preflight(unknown)):
-            current = _with_current_count(cluster, queue)
+            current = cluster.recount(queue)
             yield replace(unknown, messages=current.messages, bytes=current.bytes)
 
 
-def _with_current_count(cluster: Cluster, queue: Queue) -> Queue:
-    """Return ``queue`` with the broker's current message count, because statistics can be seconds old."""
-    try:
-        ready, consumers = cluster.content().backlog(queue.key)
-    except (NotFound, Refused):  # exclusive, down, or in a virtual host that the console's user cannot open
-        return queue
-    messages = ready + (queue.unacked or 0)
-    size = 0 if not messages else queue.bytes if messages <= (queue.messages or 0) else None
-    return replace(queue, messages=messages, bytes=size, consumers=consumers)
+def _depth(queue: Queue) -> int:
+    return (queue.messages if queue.type == "stream" else queue.ready) or 0
 
 
 def _source_behaviors(
@@ -123,7 +116,7 @@ def counts_before(
         if target.key in behaviors:
             queue, behavior = behaviors[target.key]
             if can_drop_on_arrival(Transfer(queue, behavior, None)):
-                before = cluster.content().backlog(queue.key).ready
+                before = _depth(cluster.recount(queue))
         section = "exchanges" if target.saved.delayed else "queues"
         is_missing = label_of(section, {"vhost": target.key[0], "name": target.key[1]}) in missing
         records.append({"before": before, "written": 0, "refused": 0, "skipped": is_missing})
@@ -171,10 +164,9 @@ def _retained(
     destination = replace(queue, messages=before, bytes=None if before else 0)
     if not can_drop_on_arrival(Transfer(destination, behavior, written, size, source)):
         return written  # the queue's length says nothing: clients may have consumed any number of messages
-    try:
-        ready, consumers = cluster.content().backlog(queue.key)
-    except NotFound:
-        return 0
-    if ready >= before + written:
+    current = cluster.recount(queue)
+    if current.messages is None:
+        return None
+    if _depth(current) >= before + written:
         return written
-    return None if consumers and not behavior.settings.stream else ready - before
+    return None if current.consumers and not behavior.settings.stream else _depth(current) - before

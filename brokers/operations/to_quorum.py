@@ -45,11 +45,9 @@ from brokers.operations.inspection import (
     alteration_risks,
     as_json,
     consume_and_requeue,
-    count_exactly,
     describe_inspection,
     inspect_queues,
     uninspected,
-    with_counts,
 )
 from brokers.operations.move_plan import (
     Users,
@@ -143,7 +141,7 @@ class ToQuorum(MessageTransfer):
         refuse(_at_work(row, vhost))
         temporary = sum((vhost, between(name)) not in known for _vhost, name in fixed["queues"])
         refuse(queue_limit_refusal(cluster, vhost, temporary))
-        moving = count_exactly(cluster, [known[key] for key in keys if key in known and key not in staying])
+        moving = cluster.recount_all([known[key] for key in keys if key in known and key not in staying])
         messages = sum(queue.messages or 0 for queue in moving)
         if messages > MOST:
             why = _(
@@ -191,13 +189,13 @@ class ToQuorum(MessageTransfer):
             )
             warnings.append(text % some(names))
             contents |= _earlier_findings(row, vhost, names)
-        planned = {**fixed, "accept_risks": params.get("accept_risks") or [], "contents": as_json(contents)}
+        planned = {**fixed, "contents": as_json(contents)}
         risks = tuple(_alteration_risks(cluster, moving, contents))
         return Plan(tuple(lines), tuple(warnings), fixed, planned, risks=risks)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
         keys = set(keys_of(params))
-        queues = count_exactly(cluster, [queue for queue in cluster.snapshot().queues if queue.key in keys])
+        queues = cluster.recount_all([queue for queue in cluster.snapshot().queues if queue.key in keys])
         return _transfers(cluster, queues, {queue.name: Contents.of(params, queue.name) for queue in queues})
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
@@ -207,7 +205,7 @@ class ToQuorum(MessageTransfer):
         if why := _at_work(row, vhost, before=job.pk):  # both were confirmed at the same moment
             raise NotNow(why)
         places, policies = _places(cluster, job.params)[done:], cluster.topology().policies(vhost)
-        queues = count_exactly(cluster, [queue for place in places if (queue := place.find(place.name))])
+        queues = cluster.recount_all([queue for place in places if (queue := place.find(place.name))])
         shovels = _local_endpoints(cluster, vhost)
         for queue in queues:
             refuse(_shovel_refusal(cluster, queue, shovels))
@@ -531,7 +529,7 @@ def _convert(
     for _poll in _until_idle(client, queues):
         yield _("keeping clients out")
     # Consumers have returned their messages and publishers have stopped, so this preflight is exact.
-    queues = [with_counts(replace(queue, unacked=0), *client.count(queue.name)) for queue in queues]
+    queues = [replace(queue, unacked=0).with_counts(*client.count(queue.name)) for queue in queues]
     contents = {queue.name: Contents() for queue in queues}
     for queue in queues:
         if queue.type == "classic":

@@ -248,3 +248,9 @@ def address_of(slug: str, alert: Any) -> str:
             return reverse("node", args=(slug, alert.subject))
         case _:
             return reverse("overview", args=(slug,))
+
+
+@register.filter
+def class_name(value: object) -> str:
+    """Return the name of the class of ``value``, for lists that mix alerts, events and operations."""
+    return type(value).__name__

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from brokers.adapters.base import QueueKey
 from brokers.adapters.content import (
-    Backlog,
     BatchPosition,
     Chunk,
     Content,
@@ -62,9 +60,6 @@ class FakeContent(Content):
                 *(dict(row) for row in rows if identity(section, row) not in known),
             ]
         return Imported({"queues": 1}, {}, [])
-
-    def backlog(self, queue: QueueKey) -> Backlog:
-        return Backlog(self.written.get(queue, 0), 0)
 
     def delayed(self) -> list[DelayedExchange]:
         return self.exchanges

@@ -40,6 +40,9 @@ class Counting(LongKind):
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         return Plan(lines=(f"It counts to {params['to']}.",), params=params)
 
+    def verify_result(self, cluster: Any, params: Any, result: Any) -> list[str]:
+        return []
+
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         self.jobs.append(job)
         number, to = job.cursor.get("number", 0), job.params["to"]

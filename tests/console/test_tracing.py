@@ -94,6 +94,9 @@ class Count(LongKind):
     def plan(self, row: Cluster, cluster: Port, params: Mapping[str, Any]) -> Plan:
         return Plan(lines=("It counts.",))
 
+    def verify_result(self, cluster: Any, params: Any, result: Any) -> list[str]:
+        return []
+
     def steps(self, cluster: Port, job: Job) -> Generator[Step, None, dict[str, Any]]:
         for number in range(1, 4):
             if number == 3 and job.params.get("fails"):

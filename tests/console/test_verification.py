@@ -91,7 +91,7 @@ def test_every_type_of_risk_must_be_accepted(row: Cluster) -> None:
     with pytest.raises(Refused, match=r"^The queue may drop messages\. To proceed.*accept_risks: loss\)"):
         fail_over(row, accept_risks=["reordering"])
     assert not Operation.objects.exists()
-    operation = fail_over(row, accept_risks=["loss", "reordering", "alteration"])
+    operation = fail_over(row, accept_risks=["loss", "reordering"])
     assert (operation.state, operation.params["accept_risks"]) == ("done", ["loss", "reordering"])
 
 

@@ -17,7 +17,7 @@ import rstream
 from django.core.management import CommandError, call_command
 
 from brokers.adapters.base import Cluster as Adapter
-from brokers.adapters.base import Refused
+from brokers.adapters.base import Queue, Refused
 from brokers.adapters.gaps import Gap, count_messages
 from brokers.adapters.rabbitmq import cluster as rabbitmq_cluster
 from brokers.adapters.retained import MessageOutcome
@@ -170,7 +170,7 @@ def test_verify_and_restore_of_a_backup_with_gaps_are_partial(broker: Broker) ->
     with pytest.raises(CommandError, match="offsets 10-19") as raised:
         call_command("restore", name, "--no-definitions", "--prefix=r.", "--cluster=rabbit")
     assert raised.value.returncode == 3
-    assert broker.adapter.content().backlog((broker.vhost, f"r.{STREAM}")).ready == 2 * BATCH
+    assert broker.adapter.recount(Queue(broker.vhost, f"r.{STREAM}", "stream")).messages == 2 * BATCH
 
 
 def test_history_search_and_replay_report_gaps(broker: Broker) -> None:
@@ -245,7 +245,9 @@ def test_the_end_of_a_stream_is_found_under_traffic(broker: Broker) -> None:
     with ThreadPoolExecutor(1) as pool:
         publishing = pool.submit(publish)
         try:
-            counts = [broker.adapter.content().backlog((broker.vhost, STREAM)).ready for _ in range(10)]
+            counts = [
+                broker.adapter.recount(Queue(broker.vhost, STREAM, "stream")).messages or 0 for _ in range(10)
+            ]
             operation = broker.back_up()
         finally:
             stop.set()

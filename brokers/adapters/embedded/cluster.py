@@ -125,6 +125,14 @@ class EmbeddedCluster(Cluster):
     def queue(self, vhost: str, name: str) -> Queue:
         return Queue.from_row(self._call("queue", {"vhost": vhost, "name": name}))
 
+    def recount(self, queue: Queue) -> Queue:
+        current = super().recount(queue)
+        if current.leader is None or current.messages is None:
+            return current
+        # Other nodes have only the leader's last report.
+        params = {"vhost": queue.vhost, "name": queue.name}
+        return Queue.from_row(self._call("queue", params, node=current.leader))
+
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> Transfer:
         params = {"vhost": vhost, "name": name, "target": target}
         result = self._call("transfer_leadership", params, timeout=TRANSFER_TIMEOUT)

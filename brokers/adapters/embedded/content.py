@@ -6,10 +6,9 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from brokers.adapters.base import ClusterError, NotNow, Queue, QueueKey
+from brokers.adapters.base import ClusterError, NotNow
 from brokers.adapters.content import (
     DELAYED,
-    Backlog,
     BatchPosition,
     Chunk,
     Content,
@@ -57,12 +56,6 @@ class EmbeddedContent(ControlCalls, Content):
 
     def exports(self, section: str, row: Row) -> bool:
         return bool(row.get("durable", True)) and not (section == "queues" and row.get("auto_delete"))
-
-    def backlog(self, queue: QueueKey) -> Backlog:
-        row = Queue.from_row(self._call("queue", named(queue)))
-        if row.leader is not None:  # other nodes have only the leader's last report
-            row = Queue.from_row(self._call("queue", named(queue), node=row.leader))
-        return Backlog((row.messages if row.ready is None else row.ready) or 0, row.consumers)
 
     def import_definitions(self, definitions: Definitions) -> Imported:
         definitions = self.fitting(definitions)

@@ -10,7 +10,7 @@ import marshal
 import random
 import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -45,6 +45,7 @@ from brokers.adapters.rabbitmq import connection_test as rabbitmq_trial
 from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.content import RabbitMQContent
+from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.adapters.rabbitmq.dead_letters import RabbitMQDeadLetters
 from brokers.adapters.rabbitmq.health import HealthChecks
 from brokers.adapters.rabbitmq.histories import PREFIX as HISTORY_PREFIX
@@ -55,7 +56,6 @@ from brokers.adapters.rabbitmq.messages import RabbitMQMessages
 from brokers.adapters.rabbitmq.model import Row
 from brokers.adapters.rabbitmq.nodes import RabbitMQNodes
 from brokers.adapters.rabbitmq.protocols import NO_UNCOUNTED_CLIENTS, ProtocolCache, UncountedClients
-from brokers.adapters.rabbitmq.ready_counts import ReadyCounts, shared_connection
 from brokers.adapters.rabbitmq.refusals import NEWEST, REFUSALS, TRANSFER, of_type, refusals_of
 from brokers.adapters.rabbitmq.releases import CHANGES_REPLICAS, NEWEST_TESTED, version_of
 from brokers.adapters.rabbitmq.replay import Replaying
@@ -121,7 +121,7 @@ class RabbitMQCluster(Cluster):
         self._management = management or Management(settings.urls, settings.user, settings.password)
         self._surveys = Surveys()
         self._protocols = ProtocolCache(self._management)
-        self._ready_counts = ReadyCounts(self._management, self._open)
+        self._counts = QueueCounts(self._management, self._open)
         self._replays: dict[str, Replaying] = {}
         self._release = ""
         """Empty until it has said which it is; more may be refused from then on."""
@@ -197,11 +197,11 @@ class RabbitMQCluster(Cluster):
             return False
         return True
 
-    def batch(self) -> AbstractContextManager[None]:
-        return shared_connection()
+    def batch(self) -> AbstractContextManager[object]:
+        return self._counts.batch()
 
     def count_ready(self, key: QueueKey) -> int | None:
-        return self._ready_counts.count(key)
+        return self._counts.ready(key)
 
     @understood()
     def _read_queue(self, vhost: str, name: str, *, needs_raft_status: bool) -> Queue:
@@ -234,19 +234,13 @@ class RabbitMQCluster(Cluster):
         return replace(queue, replicas=with_progress(queue.replicas, status))
 
     def recount(self, queue: Queue) -> Queue:
-        if queue.exclusive or queue.type == "stream":
-            return queue  # a passive declare is refused for the former, and returns statistics for the latter
-        with closing(self._open(queue.vhost)) as client:
-            ready, consumers = client.count(queue.name)
-        unacked = (queue.unacked or 0) if consumers else 0
-        messages, size = ready + unacked, None
-        if not messages:
-            size = 0
-        elif queue.messages and queue.bytes is not None:
-            size = queue.bytes * messages // queue.messages
-        return replace(
-            queue, messages=messages, ready=ready, unacked=unacked, bytes=size, consumers=consumers
-        )
+        if queue.type != "stream":
+            return self._counts.refresh(queue)
+        try:  # A passive declare of a stream returns its statistics.
+            with self._open_stream(*queue.key) as stream:
+                return replace(queue.with_counts(stream.end - stream.first, queue.consumers or 0), ready=None)
+        except NotFound:
+            return queue.without_counts()
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> Transfer:
         queue, commands = self.queue(vhost, name), self._settings.commands
@@ -276,7 +270,7 @@ class RabbitMQCluster(Cluster):
         return RabbitMQClients(self._management)
 
     def topology(self) -> Topology:
-        return RabbitMQTopology(self._management, self._ready_counts)
+        return RabbitMQTopology(self._management, self._counts)
 
     def administration(self) -> Administration:
         return RabbitMQAdministration(self._management)

@@ -14,11 +14,10 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.amqp_client import COPIES, AmqpClient, as_user
-from brokers.adapters.base import NotFound, NotNow, Queue, QueueKey, Refused, Replica
+from brokers.adapters.base import NotFound, NotNow, Queue, Refused, Replica
 from brokers.adapters.content import (
     FOREVER,
     STALE,
-    Backlog,
     BatchPosition,
     Chunk,
     Content,
@@ -158,13 +157,6 @@ class RabbitMQContent(Content):
             yield from self._create(section, rows[len(rows) // 2 :])
 
     @understood()
-    def backlog(self, queue: QueueKey) -> Backlog:
-        if self._api.get("queues", *queue, columns="type")["type"] == "stream":
-            with self._open_stream(*queue) as stream:  # RabbitMQ counts a stream only every few seconds
-                return Backlog(stream.end - stream.first, 0)
-        with closing(self._connect(queue[0])) as client:
-            return Backlog(*client.count(queue[1]))
-
     # -- reading ----------------------------------------------------------------------------------------
 
     def saved(self, queues: Iterable[Queue]) -> list[Queue]:

@@ -168,20 +168,20 @@ class RabbitMQRetained(Retained):
                     % {"count": f"{end - first:,}", "most": f"{COUNTED:,}"}
                 )
             count, size, converted, shown, unreadable = 0, 0, 0, [], []
-            gaps: Counter[str] = Counter()
+            search_gaps: Counter[str] = Counter()
             for item in stream.read(first, end):
                 if isinstance(item, Gap):
                     unreadable.append(item)
                     continue
                 is_match, gap = wanted.examine(item.route, item.header, item.body)
                 if gap is not None:
-                    gaps[gap] += 1
+                    search_gaps[gap] += 1
                 if is_match:
                     count, size, converted = count + 1, size + len(item.body), converted + item.is_converted
                     shown += [item] if count <= preview else []
             rows = _rows(stream, shown, LISTED)
             return Found(
-                first, end, stream.first, count, size, rows, dict(gaps), merge(unreadable), converted
+                first, end, stream.first, count, size, rows, dict(search_gaps), merge(unreadable), converted
             )
 
     # -- replay: there is no node that does it, so what names one is not looked at -----------------------

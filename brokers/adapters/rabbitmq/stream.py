@@ -17,6 +17,7 @@ from itertools import pairwise
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
+from brokers.adapters.amqp10 import is_converted
 from brokers.adapters.amqp_client import TIMEOUT, AmqpClient, DeliveredMessage
 from brokers.adapters.base import ClusterUnavailable, NotNow
 from brokers.adapters.gaps import Gap
@@ -55,9 +56,6 @@ MAX_UNCONVERTIBLE: Final = 200
 CRASHES_AS_PROOF: Final = 2
 """Connections that must fail at the same single message before it counts as unconvertible."""
 MAX_END_PROBES: Final = 64
-AMQP10_TYPE: Final = "amqp-1.0"
-AMQP10_HEADERS: Final = ("x-message-id", "x-correlation-id", "x-amqp-1.0-", "x-opt-")
-"""Prefixes of the headers that RabbitMQ derives from AMQP 1.0 sections (rabbitmq.com/docs/conversions)."""
 
 
 class Skips(Enum):
@@ -211,7 +209,7 @@ class Stream:
                     join_route(message.exchange, message.routing_key),
                     annotate(message.header, {}, frozenset((OFFSET,))),
                     message.body,
-                    _is_converted(properties),
+                    is_converted(properties.type, properties.headers),
                 )
                 at, unacked = position + 1, unacked + 1
                 if at < end and unacked >= min(prefetch, PREFETCH // 2):
@@ -423,9 +421,3 @@ def _position(message: DeliveredMessage) -> int:
 def _offset_in(properties: BasicProperties) -> int:
     offset = (properties.headers or {}).get(OFFSET)
     return offset if isinstance(offset, int) else 0
-
-
-def _is_converted(properties: BasicProperties) -> bool:
-    return properties.type == AMQP10_TYPE or any(
-        name.startswith(AMQP10_HEADERS) for name in properties.headers or ()
-    )

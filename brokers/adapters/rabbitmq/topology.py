@@ -11,11 +11,11 @@ from uuid import uuid4
 from brokers.adapters.base import NotFound, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL, Listing, Query, listed, select
 from brokers.adapters.queue_behavior import QueueBehavior
+from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.adapters.rabbitmq.definitions import EMBEDDED
 from brokers.adapters.rabbitmq.management import DOTS, Management, understood
 from brokers.adapters.rabbitmq.model import Row, build, table
 from brokers.adapters.rabbitmq.policies import behavior_in, by_operator_policy, in_force, policy_of
-from brokers.adapters.rabbitmq.ready_counts import ReadyCounts
 from brokers.adapters.rabbitmq.route import route
 from brokers.adapters.topology import Arguments, Binding, Exchange, InForce, Kind, Policy, Routed, Topology
 from brokers.engine.core.model.arguments import canonical
@@ -45,9 +45,9 @@ UNFIT: Final[Mapping[str, frozenset[str]]] = {
 class RabbitMQTopology(Topology):
     """See ``Management``."""
 
-    def __init__(self, management: Management, ready_counts: ReadyCounts | None = None) -> None:
+    def __init__(self, management: Management, counts: QueueCounts | None = None) -> None:
         self._api = management
-        self._ready_counts = ready_counts or ReadyCounts(management)
+        self._counts = counts or QueueCounts(management)
 
     # -- looking --------------------------------------------------------------------------------------
 
@@ -202,12 +202,12 @@ class RabbitMQTopology(Topology):
         return name
 
     def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
-        ready = self._ready_counts.count(queue) or 0  # RabbitMQ's response has no count.
+        ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, **_only({"if-empty": if_empty, "if-unused": if_unused}))
         return ready
 
     def purge(self, queue: QueueKey) -> int:
-        ready = self._ready_counts.count(queue) or 0  # RabbitMQ's response has no count.
+        ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, "contents")
         return ready
 

@@ -1,0 +1,20 @@
+"""Recognizes messages that RabbitMQ has converted from AMQP 1.0 (rabbitmq.com/docs/conversions)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+CONVERTED_TYPE: Final = "amqp-1.0"
+"""The ``type`` property of a message whose body has no AMQP 0-9-1 equivalent."""
+CONVERTED_HEADER_PREFIXES: Final = ("x-amqp-1.0-", "x-opt-")
+
+
+def is_converted(message_type: object, header_names: Iterable[str] | None) -> bool:
+    """Return True if the AMQP 0-9-1 form of a message shows that it was published with AMQP 1.0.
+
+    False proves nothing: a message with a data section and no annotations looks like any other.
+    """
+    return message_type == CONVERTED_TYPE or any(
+        str(name).startswith(CONVERTED_HEADER_PREFIXES) for name in header_names or ()
+    )
