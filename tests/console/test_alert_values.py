@@ -100,7 +100,8 @@ def test_growth_is_dated_from_its_start(row: Cluster, fake: FakeCluster) -> None
     Collecting(row).run(now - 600, now, lambda at: (queue("orders", ready=depth(at), messages=depth(at)),))
     fake.put(queue("orders", ready=400, messages=400))
     clock.evaluate(1)
-    assert Alert.objects.get().since.timestamp() == pytest.approx(now - 300, abs=30)
+    # The rule reads the series at a resolution of one minute.
+    assert Alert.objects.get().since.timestamp() == pytest.approx(now - 300, abs=60)
 
 
 def test_the_text_follows_a_slowing_growth(row: Cluster, fake: FakeCluster) -> None:

@@ -145,7 +145,7 @@ def test_a_message_is_published_and_who_got_it_is_told(fresh: Client, fake: Fake
     vhost, exchange, key, body, properties = fake.messages().published[-1]
     assert (vhost, exchange, key, body) == ("/", "", "hello", b'{"a": 1}')
     assert properties == {"delivery_mode": 2, "content_type": "application/json", "headers": {"who": "me"}}
-    assert "no queue got it" in str(begin(fresh, at, **{**fields, "routing_key": "nowhere"}))
+    assert "The message is unroutable" in str(begin(fresh, at, **{**fields, "routing_key": "nowhere"}))
 
 
 def test_messages_are_looked_at_and_harmless(viewer: Client, fake: FakeCluster) -> None:

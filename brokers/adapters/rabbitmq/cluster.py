@@ -227,7 +227,7 @@ class RabbitMQCluster(Cluster):
             row = with_raft_status(row, status)
         elif row.get("members"):
             [row] = with_current_members([row], [get("queues", vhost, name, **MEMBERSHIP_QUERY)])
-        uncounted = self._protocols.uncounted_clients(get("connections", **CONNECTIONS), self._release)
+        uncounted = self._protocols.recent(lambda: get("connections", **CONNECTIONS), self._release)
         queue = parse_queue(
             row, nodes_down(nodes), nodes_drained(nodes), release=self._release, uncounted=uncounted
         )

@@ -6,7 +6,9 @@ the stream protocol) do not appear in any ``message_stats``.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,6 +18,8 @@ from brokers.adapters.rabbitmq.releases import NATIVE_AMQP_1_0, NATIVE_MQTT, ver
 
 AMQP_1_0: Final = "AMQP 1.0"
 STREAM: Final = "Stream"
+MAX_AGE_S: Final = 5.0
+"""RabbitMQ's default interval for statistics."""
 
 
 def protocol_of(connection: Row) -> str:
@@ -54,6 +58,13 @@ class ProtocolCache:
     def __init__(self, management: Management) -> None:
         self._api = management
         self._protocols: dict[str, str] = {}
+        self._latest, self._latest_at = NO_UNCOUNTED_CLIENTS, -math.inf
+
+    def recent(self, list_connections: Callable[[], Sequence[Row]], release: str) -> UncountedClients:
+        """Return the last classification unless it is outdated, because the list of connections can be long."""
+        if time.monotonic() - self._latest_at < MAX_AGE_S:
+            return self._latest
+        return self.uncounted_clients(list_connections(), release)
 
     @understood()
     def uncounted_clients(self, connections: Sequence[Row], release: str) -> UncountedClients:
@@ -72,4 +83,6 @@ class ProtocolCache:
                 NATIVE_MQTT if "MQTT" in protocol else NATIVE_AMQP_1_0
             ):
                 any_queue.add(row["vhost"])
-        return UncountedClients(frozenset(any_queue), frozenset(streams_only))
+        self._latest = UncountedClients(frozenset(any_queue), frozenset(streams_only))
+        self._latest_at = time.monotonic()
+        return self._latest

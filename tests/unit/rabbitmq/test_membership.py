@@ -30,6 +30,7 @@ def connect(status: object, release: str = "4.2.5") -> tuple[RabbitMQCluster, Ca
         {
             "overview": {"rabbitmq_version": release},
             "nodes": [{"name": name, "running": True} for name in "abcd"],
+            "connections": [],
             "queues/%2F": [],
             "queues/%2F/q": queue("q", leader="a", members=list("abc"), online=list("abc")),
             STATUS: status,
