@@ -128,6 +128,7 @@ soak-processes: $(VENV)/.dev-installed soak-seed
 
 soak-rabbitmq: $(WORDS) rabbitmq soak-seed
 	@export CHAOS=$(SEED):$(SEEDS) && $(PYTEST) -x tests/peers/chaos.py $(PYTEST_ARGS)
+	@export CONSERVATION_EXAMPLES=$(SEEDS) && $(PYTEST) --hypothesis-seed $(SEED) tests/peers/test_conservation.py
 
 # All other tests with the "soak" marker: RabbitMQ 3.10, and the migration from it to 4.2.
 soak-releases: $(WORDS) rabbitmq

@@ -75,7 +75,8 @@ class TakenMessagesView(MessagesView):
 
     @property
     def named(self) -> dict[str, Any]:
-        return {**super().named, "takes": True, "more": 0 if self.request.POST.get("more") else TAKEN_MORE}
+        takes = self.cluster.adapter().messages().takes
+        return {**super().named, "takes": takes, "more": 0 if self.request.POST.get("more") else TAKEN_MORE}
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         if not self.cluster.adapter().messages().takes:

@@ -78,6 +78,20 @@ def test_rejected_messages_use_up_the_sources_delivery_limit() -> None:
     assert risk_types(full, queue("quorum", delivery_limit=-1), requeues_rejected=True) == []
 
 
+def test_a_retried_message_can_be_overtaken() -> None:
+    assert risk_types(queue(max_length=1, overflow="reject-publish"), retries_rejected=True) == ["reordering"]
+
+
+def test_dead_letters_need_an_exchange_at_the_destination() -> None:
+    source = queue(message_ttl=1000, dead_letter_exchange="dead")
+    assert risk_types(source, source, lacks_dead_letter_exchange=True) == ["loss"]
+    assert risk_types(queue(message_ttl=1000), source) == ["loss"]
+
+
+def test_converted_messages_are_an_alteration() -> None:
+    assert risk_types(queue(), converted=1) == ["alteration"]
+
+
 @pytest.mark.parametrize(
     ("destination", "priorities", "expected"),
     [
