@@ -79,7 +79,10 @@ def _is_same(name: str, saved: Any, present: Any) -> bool:
     if isinstance(saved, Mapping) and isinstance(present, Mapping):
         # Brokers add these keys with their defaults.
         implied = {"arguments": ("x-queue-type",), "value": ("apply-to", "priority")}.get(name, ())
-        return saved == {key: value for key, value in present.items() if key in saved or key not in implied}
+        keys = (saved.keys() | present.keys()) - (set(implied) - (saved.keys() & present.keys()))
+        if "stream" in (saved.get("x-queue-type"), present.get("x-queue-type")):  # It is never a default.
+            keys.add("x-queue-type")
+        return all(key in saved and key in present and saved[key] == present[key] for key in keys)
     return bool(saved == present) or (
         name in ("arguments", "limits", "password_hash") and not (saved or present)
     )

@@ -20,7 +20,7 @@ from brokers.shared.translatable import gettext as _
 
 FORMAT: Final = 6
 """Format 2 added delayed exchanges and ``left_out``, format 3 histories, format 4 partial backups, format 5
-the console's database and keyed digests, and format 6 the gaps of streams."""
+the console's database and keyed digests, and format 6 the gaps of streams and ``is_selective``."""
 FILE_NAME: Final = "manifest.json"
 HOLDS: Final = "manifest"
 MAX_MANIFEST: Final = 256 << 20
@@ -156,6 +156,8 @@ class Manifest:
     partial: bool = False
     """True if any entry of ``left_out`` was unavailable."""
     console: ConsoleDatabase | None = None
+    is_selective: bool = False
+    """True if the backup was made of selected queues. It holds all definitions nevertheless."""
     format: int = field(default=FORMAT)
 
     @property

@@ -104,7 +104,14 @@ class BackupWriter:
         if console_database.is_included(self._backup.cluster, selection):
             progress = done, _("saving the console's database")
             console = yield from console_database.save(self._store, self._keys, self._backup.name, progress)
-        finish(self._backup, self._backup.cluster.name, self._keys, self._store, console)
+        finish(
+            self._backup,
+            self._backup.cluster.name,
+            self._keys,
+            self._store,
+            console,
+            is_selective=bool(selection),
+        )
 
     def _save_queues(
         self, pool: ThreadPoolExecutor, fetcher: ThreadPoolExecutor
@@ -317,7 +324,13 @@ class BackupWriter:
 
 
 def finish(
-    backup: Backup, cluster_name: str, keys: Keys, store: Store, console: ConsoleDatabase | None = None
+    backup: Backup,
+    cluster_name: str,
+    keys: Keys,
+    store: Store,
+    console: ConsoleDatabase | None = None,
+    *,
+    is_selective: bool = False,
 ) -> None:
     """All parts are stored: with a manifest that names them they are a backup."""
     queues = list(backup.queues.all())
@@ -340,6 +353,7 @@ def finish(
         left_out=tuple(LeftOut(**row) for row in backup.left_out),
         partial=bool(backup.unavailable),
         console=console,
+        is_selective=is_selective,
     )
     manifest.write(store, keys)
     backup.messages = manifest.messages

@@ -63,6 +63,8 @@ class ClusterCommand(BaseCommand):
             params = {**params, "accept_risks": options["accept_risk"]}
         plan = kind.plan(cluster, cluster.adapter(), params)
         if plan.refusal:
+            if options["dry_run"] and plan.risks and not options["json"]:
+                self.stdout.write(format_plan(plan))
             raise CommandError(plan.refusal)
         if options["dry_run"]:
             known = {**plan.params, "lines": plan.lines, "warnings": plan.warnings}
@@ -122,10 +124,9 @@ def add_risk_argument(parser: ArgumentParser) -> None:
 
 
 def format_plan(plan: Plan) -> str:
-    """Return the sentences of a plan, one per line, followed by the reason for refusing it."""
+    """Return the sentences of a plan, one per line."""
     risks = [f"Risk of {risk.type}: {risk.text}" for risk in plan.risks]
-    refusal = "Refused unless these risks are accepted." if plan.risks and plan.refusal else plan.refusal
-    return "\n".join(filter(None, (*plan.lines, *plan.warnings, *risks, refusal)))
+    return "\n".join((*plan.lines, *plan.warnings, *risks))
 
 
 def finish(command: BaseCommand, operation: Operation, as_json: bool) -> None:

@@ -152,7 +152,7 @@ class DeleteVHost(AccessKind):
             raise Impossible(
                 _(
                     "The virtual host %(name)s is protected from deletion. To remove the protection, run on a "
-                    "RabbitMQ node: rabbitmqctl disable_vhost_protection_from_deletion %(argument)s"
+                    "RabbitMQ node: rabbitmqctl disable_vhost_deletion_protection %(argument)s"
                 )
                 % {"name": name, "argument": shlex.quote(name)}
             )

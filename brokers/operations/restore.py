@@ -70,7 +70,11 @@ class _Scope:
 
     def definitions(self) -> RestoredDefinitions:
         """Compare the definitions with the cluster's current ones."""
-        return RestoredDefinitions(self._content, self.saved, self.queues, self.renaming, self._params)
+        selection = self._params.get("queues")
+        is_selective = self.archive.manifest.is_selective if selection is None else bool(selection)
+        return RestoredDefinitions(
+            self._content, self.saved, self.queues, self.renaming, self._params, is_selective=is_selective
+        )
 
     def unavailable(self) -> list[LeftOut]:
         """Return the entries of the requested queues whose messages the backup lacks."""
@@ -83,9 +87,9 @@ class Restore(MessageTransfer):
     """Restores a backup.
 
     Parameters: backup (its name); queues (see ``selection.Selection``; [] for none); definitions (whether missing
-    definitions are created: with selected queues only those that they need, unless all_definitions is set); prefix
-    (for the queues' names); names ([kind, vhost, old, new] each, see ``renaming``); since and until (Unix times,
-    for histories: see ``SavedQueue.stretch``); accept_risks.
+    definitions are created: if the backup or the restore is of selected queues, only those that they need, unless
+    all_definitions is set); prefix (for the queues' names); names ([kind, vhost, old, new] each, see ``renaming``);
+    since and until (Unix times, for histories: see ``SavedQueue.stretch``); accept_risks.
     """
 
     name: ClassVar[str] = "restore"

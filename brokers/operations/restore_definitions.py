@@ -37,12 +37,12 @@ class RestoredDefinitions:
         queues: Sequence[SavedQueue],
         renaming: Renaming,
         params: Params,
+        *,
+        is_selective: bool,
     ) -> None:
         self._content = content
         self._is_requested = bool(params.get("definitions"))
-        self._is_whole = self._is_requested and (
-            not params.get("queues") or bool(params.get("all_definitions"))
-        )
+        self._is_whole = self._is_requested and (not is_selective or bool(params.get("all_definitions")))
         self._all = _without_predeclared(renaming.apply(saved))
         required = destinations(saved, queues, renaming)
         if self._is_whole:

@@ -46,5 +46,6 @@ def risk_refusal(risks: Iterable[Risk], params: Mapping[str, Any]) -> str:
     sentences = [risk.text for risk in unaccepted[:MAX_RISKS_IN_REFUSAL]]
     if len(unaccepted) > MAX_RISKS_IN_REFUSAL:
         sentences.append(_("More risks are listed in the plan: %d.") % (len(unaccepted) - len(sentences)))
-    advice = _("To proceed anyway, accept the risk (accept_risks: %s).") % ", ".join(types_of(unaccepted))
+    options = " ".join(f"--accept-risk {risk_type}" for risk_type in types_of(unaccepted))
+    advice = _("To proceed anyway, pass %s (in the API: accept_risks).") % options
     return joined(" ", (*sentences, advice))

@@ -88,11 +88,23 @@ def test_verification_is_repeated_until_the_outcome_appears(
 
 @pytest.mark.usefixtures("risky")
 def test_every_type_of_risk_must_be_accepted(row: Cluster) -> None:
-    with pytest.raises(Refused, match=r"^The queue may drop messages\. To proceed.*accept_risks: loss\)"):
+    with pytest.raises(
+        Refused, match=r"^The queue may drop messages\. To proceed.*pass --accept-risk loss \("
+    ):
         fail_over(row, accept_risks=["reordering"])
     assert not Operation.objects.exists()
     operation = fail_over(row, accept_risks=["loss", "reordering"])
     assert (operation.state, operation.params["accept_risks"]) == ("done", ["loss", "reordering"])
+
+
+@pytest.mark.usefixtures("risky")
+def test_the_command_accepts_the_options_that_the_refusal_names(capsys: pytest.CaptureFixture[str]) -> None:
+    command = ("operate", "failover", "vhost=/", "name=orders")
+    with pytest.raises(CommandError, match="pass --accept-risk loss --accept-risk reordering"):
+        call_command(*command, "--dry-run")
+    assert "Risk of loss: The queue may drop messages." in capsys.readouterr().out
+    call_command(*command, "--accept-risk", "loss", "--accept-risk", "reordering")
+    assert Operation.objects.get().state == Operation.State.DONE
 
 
 def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Risk]) -> None:

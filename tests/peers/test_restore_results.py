@@ -209,6 +209,8 @@ def test_restoring_one_queue_creates_only_what_it_needs(broker: Broker) -> None:
     operation = broker.restore(**params)
     assert (operation.state, operation.result["made"], operation.result["written"]) == ("done", 2, COUNT)
     assert "other" not in broker.names("queues") | broker.names("exchanges")
+    # The backup itself is of one queue, so a restore of all of it does not touch other definitions either.
+    assert broker.restore(backup=name, definitions=True).result["made"] == 0
     assert broker.restore(**params, all_definitions=True).result["made"] == 2
 
 

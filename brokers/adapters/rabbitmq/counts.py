@@ -88,7 +88,7 @@ class QueueCounts:
             except NotFound:
                 raise
             except ClusterError as error:
-                logger.info("counting queue %r from statistics instead of AMQP: %s", key, error)
+                logger.debug("counting queue %r from statistics instead of AMQP: %s", key, error)
                 if isinstance(error, ClusterUnavailable) and batch.client is None:
                     self._reconnect_at = time.monotonic() + RECONNECT_INTERVAL_S
                 return None

@@ -8,9 +8,9 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.management.common import ClusterCommand, finish, format_plan
+from brokers.management.common import ClusterCommand, add_risk_argument, finish
 from brokers.models import Cluster
-from brokers.operations import KINDS, runner
+from brokers.operations import KINDS
 from brokers.operations.parameters import read
 
 
@@ -34,6 +34,7 @@ class Command(ClusterCommand):
         )
         parser.add_argument("--reason", default="", help="reason to record in the audit log")
         parser.add_argument("--dry-run", action="store_true", help="show the plan without running it")
+        add_risk_argument(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["kind"]:
@@ -50,12 +51,8 @@ class Command(ClusterCommand):
             raise CommandError(
                 f"{kind.secret_parameter} is not taken here: others see what a command was given"
             )
-        if options["dry_run"]:
-            plan = kind.plan(cluster, cluster.adapter(), params)
-            self.stdout.write(format_plan(plan))
-            return
-        operation = runner.order(kind, cluster, params, reason=options["reason"])
-        finish(self, operation, options["json"])
+        if (operation := self.begin(kind, cluster, params, options)) is not None:
+            finish(self, operation, options["json"])
 
     def _list(self) -> None:
         for name, kind in KINDS.items():
