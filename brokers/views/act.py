@@ -71,7 +71,7 @@ class ActView(ClusterView):
         """What would happen. Raises ``ValueError`` and ``ClusterError``."""
         params = self.params(form)
         if accepted := form.getlist("accept_risks"):
-            params["accept_risks"] = accepted
+            params["accept_risks"] = [value.partition(":")[0] for value in accepted]
         return self.kind.plan(self.cluster, self.cluster.adapter(), params)
 
     def heading(self, form: QueryDict) -> str:
@@ -116,10 +116,10 @@ class ActView(ClusterView):
                 return self._tell(request, known)
             rate = whole(form.get("rate", ""), _("the rate"), FASTEST) or None
             plan = self.plan(form)
+            if not all(is_accepted for _value, _label, is_accepted in _risk_choices(plan, form)):
+                return self.show(request, form, _("Accept the risks to proceed. Nothing was changed."), 409)
             if trouble := plan.refusal or self._trouble(form, plan, reason):
-                if plan.refusal:
-                    trouble = _("Accept the risks to proceed. Nothing was changed.") if plan.risks else ""
-                return self.show(request, form, trouble, 409)
+                return self.show(request, form, "" if plan.refusal else trouble, 409)
             operation = runner.begin(
                 self.kind,
                 self.cluster,
@@ -203,9 +203,16 @@ class ActView(ClusterView):
 
 
 def _risk_choices(plan: Plan, form: QueryDict) -> list[tuple[str, str, bool]]:
-    """Return the value, the label and the state of the checkbox for each type of risk in ``plan``."""
-    accepted = form.getlist("accept_risks")
-    return [(name, RISK_LABELS[name], name in accepted) for name in types_of(plan.risks)]
+    """Return the value, the label and the state of the checkbox for each type of risk in ``plan``.
+
+    A value includes a digest of the risks, so that an acceptance does not carry over to another destination.
+    """
+    accepted, choices = form.getlist("accept_risks"), []
+    for risk_type in types_of(plan.risks):
+        texts = [risk.text for risk in plan.risks if risk.type == risk_type]
+        value = f"{risk_type}:{_digest(texts)}"
+        choices.append((value, RISK_LABELS[risk_type], value in accepted))
+    return choices
 
 
 def looks(request: HttpRequest) -> bool:
@@ -224,4 +231,8 @@ def typed(form: QueryDict, word: str) -> bool:
 
 def seen_of(plan: Plan) -> str:
     """What the plan rests on, in brief: the form brings it back, so that nothing else is done than was shown."""
-    return hashlib.sha256(json.dumps(plan.basis, sort_keys=True).encode()).hexdigest()[:16]
+    return _digest(plan.basis)
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]

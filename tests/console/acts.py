@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from django.test import Client
@@ -12,3 +13,8 @@ def confirm(client: Client, address: str, form: dict[str, Any], **more: Any) -> 
     shown = client.post(address, {**form, "look": "1"}, **more)
     seen = shown.context["seen"] if shown.context is not None and "seen" in shown.context else ""
     return client.post(address, {"seen": seen, **form}, **more)
+
+
+def risk_values(dialog: str) -> list[str]:
+    """Return the values of the checkboxes with which a dialog asks to accept risks."""
+    return re.findall(r'name="accept_risks" value="([^"]+)"', dialog)

@@ -16,7 +16,7 @@ from brokers.operations import KINDS, runner, verification
 from brokers.operations.conservation import MessageTransfer
 from brokers.operations.leaders import Failover
 from brokers.operations.risks import Risk
-from tests.console.acts import confirm
+from tests.console.acts import confirm, risk_values
 
 ORDERS: Final = {"vhost": "/", "name": "orders"}
 DIALOG: Final = "/clusters/local/queues/~2F/orders/failover/"
@@ -110,11 +110,15 @@ def test_the_command_accepts_the_options_that_the_refusal_names(capsys: pytest.C
 def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Risk]) -> None:
     dialog = operator.get(DIALOG).content.decode()
     assert risky[0].text in dialog
-    assert dialog.count('name="accept_risks"') == 2
-    refused = confirm(operator, DIALOG, {"accept_risks": ["loss"]})
-    assert "Accept the risks to proceed" in refused.content.decode()
+    loss, reordering = risk_values(dialog)
+    assert (
+        "Accept the risks to proceed" in confirm(operator, DIALOG, {"accept_risks": [loss]}).content.decode()
+    )
+    # An acceptance covers only the risk that the user has seen.
+    risky[0] = Risk("loss", "The messages would expire.")
+    dialog = confirm(operator, DIALOG, {"accept_risks": [loss, reordering]}).content.decode()
     assert not Operation.objects.exists()
-    confirm(operator, DIALOG, {"accept_risks": ["loss", "reordering"]})
+    confirm(operator, DIALOG, {"accept_risks": risk_values(dialog)})
     page = operator.get(f"/clusters/local/operations/{Operation.objects.get().pk}/").content.decode()
     assert f"Accepted risk: {risky[0].text}" in page
 
