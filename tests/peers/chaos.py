@@ -219,7 +219,14 @@ def moves(chaos: Chaos) -> Iterator[None]:
     on.declare()
     fill(on)
     yield
-    ended = chaos.do("move-queue", vhost=VHOST, name=on.kind, to_cluster=chaos.plain.slug, to_vhost=AWAY)
+    ended = chaos.do(
+        "move-queue",
+        vhost=VHOST,
+        name=on.kind,
+        to_cluster=chaos.plain.slug,
+        to_vhost=AWAY,
+        accept_risks=["alteration"],
+    )
     yield
     there = numbers(chaos.on(on.kind, AWAY))
     assert {*there, *numbers(on)} == set(range(MESSAGES))

@@ -64,7 +64,8 @@ def trial(
     trial = Trial("content", row, row, port, vhost="/")
     with trial.channel() as channel:
         for name in ("content", "target"):
-            channel.queue_declare(name, durable=True)
+            arguments = {"x-queue-type": "classic"} if request.param == "rabbitmq" else None
+            channel.queue_declare(name, durable=True, arguments=arguments)
         channel.queue_bind("content", "amq.direct", "content")
         if request.param == "rabbitmq":
             trial.do("keep-history", vhost="/", name="content", keep=True)

@@ -37,6 +37,11 @@ class End:
     row: Cluster
     port: int
 
+    @property
+    def accepted_risks(self) -> dict[str, Any]:
+        """The parameter that a move from here needs: RabbitMQ's quorum queues cannot be inspected."""
+        return {"accept_risks": ["alteration"]} if self.row.kind == Cluster.Kind.RABBITMQ else {}
+
     def publish(self, numbers: range) -> None:
         """Numbered messages, by an exchange, each with its number in the routing key."""
         with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", self.port)) as connection:
@@ -97,7 +102,7 @@ def ends(
 
 def begin(source: End, target: End) -> Operation:
     params = {"vhost": "/", "name": "orders", "to_cluster": target.row.slug, "to_vhost": "/"}
-    operation = runner.order(MoveQueue(), source.row, params)
+    operation = runner.order(MoveQueue(), source.row, {**params, **source.accepted_risks})
     worker.work(operation.pk, 0)  # until it has once looked
     return operation
 
@@ -178,7 +183,7 @@ def test_a_virtual_host_moves_with_all_that_is_in_it_and_comes_back(ends: tuple[
 
     def move(source: End, target: End) -> Operation:
         params = {"vhost": "moved", "to_cluster": target.row.slug}
-        return runner.order(MoveVHost(), source.row, params)
+        return runner.order(MoveVHost(), source.row, {**params, **source.accepted_risks})
 
     operation = move(embedded, rabbit)
     while "left" not in operation.cursor:

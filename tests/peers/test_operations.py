@@ -214,7 +214,7 @@ def _(on: Trial) -> None:
 @example("move-queue")
 def _(on: Trial) -> None:
     on.fill()
-    on.do(vhost=VHOST, name=on.kind, to_cluster=on.other.slug, to_vhost="/")
+    on.do(vhost=VHOST, name=on.kind, to_cluster=on.other.slug, to_vhost="/", accept_risks=["alteration"])
     there = on.other.adapter()
     until(lambda: there.queue("/", on.kind).ready == COUNT, "the messages are there")
     there.topology().delete_queue(("/", on.kind))
