@@ -118,7 +118,7 @@ class Chaos:
                 time.sleep(0.1)
             operation.refresh_from_db()
         say(f"{kind}: {operation.state}, {operation.error or operation.step}")
-        assert operation.state == Operation.State.DONE or operation.error
+        assert operation.state == Operation.State.DONE or operation.error or operation.problems
         return operation
 
     def is_well(self) -> bool:
