@@ -1,4 +1,4 @@
-"""Compression and character sets of message bodies, as declared by ``content_encoding`` and ``content_type``.
+"""Compression and character sets of message bodies, as declared by their properties or shown by magic bytes.
 
 The viewer, the editor and the search all use this module, so that they agree on the text of a body. Broker nodes
 import it too: it must not import Django. Bodies are untrusted, so decompression is always bounded.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import codecs
 import re
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 import zstandard
@@ -19,6 +19,20 @@ MAX_LAYERS: Final = 3
 MAX_MEMBERS: Final = 256
 """Concatenated gzip members or zstd frames that are read. Each one copies the remaining input."""
 MAX_ZSTD_WINDOW_BYTES: Final = 8 << 20
+_MAGIC_BYTES: Final = {
+    "gzip": rb"\x1f\x8b\x08",
+    "zstd": rb"\x28\xb5\x2f\xfd",
+    "deflate": rb"x[\x01\x5e\x9c\xda]",
+    "bzip2": rb"BZh[1-9]1AY&SY",
+    "xz": rb"\xfd7zXZ\x00",
+    "lz4": rb"\x04\x22\x4d\x18",
+    "snappy": rb"\xff\x06\x00\x00sNaPpY",
+    "snappy-java": rb"\x82SNAPPY\x00",
+    "zip": rb"PK\x03\x04",
+}
+COMPRESSION_MAGIC: Final = re.compile(b"|".join(_MAGIC_BYTES.values()))
+"""Matches the start of compressed data, including formats that are not in ``COMPRESSIONS``."""
+_ZLIB_SAMPLE_BYTES: Final = 256
 _NO_ENCODING: Final = frozenset({"", "identity", "binary", "7bit", "8bit"})
 _QUADRATIC_CODECS: Final = frozenset({"idna", "punycode"})
 _CHARSET_PARAMETER: Final = re.compile(r';\s*charset\s*=\s*"?([^\s;"]+)', re.IGNORECASE)
@@ -63,6 +77,14 @@ class ContentEncoding:
             compressions, charset, next((name for name, codec in codec_names.items() if not codec), "")
         )
 
+    def for_body(self, data: bytes) -> ContentEncoding:
+        """Add the compression that ``data`` starts with, unless a compression is declared.
+
+        Publishers also announce compression in ``content_type``, in a header (Celery), or not at all.
+        """
+        name = None if self.compressions else detect_compression(data)
+        return replace(self, compressions=(name,)) if name and name in COMPRESSIONS else self
+
     def decompress(self, data: bytes, max_bytes: int, *, is_complete: bool = True) -> Decompressed:
         """Undo all compression, keeping at most ``max_bytes`` of each layer. Raises ``DecompressionError``.
 
@@ -85,6 +107,24 @@ class ContentEncoding:
             else:
                 data = zlib.compress(data, wbits=_window_bits(name, raw_deflate))
         return data
+
+
+def detect_compression(data: bytes) -> str | None:
+    """Return the name of the compression format that ``data`` starts with, which may be unsupported."""
+    if not COMPRESSION_MAGIC.match(data):
+        return None
+    name = next(name for name, magic in _MAGIC_BYTES.items() if re.match(magic, data))
+    return name if name != "deflate" or _is_zlib_data(data) else None
+
+
+def _is_zlib_data(data: bytes) -> bool:
+    # The two-byte header also starts text ("x^2") and Protobuf messages, so the data after it must be valid too.
+    stream = zlib.decompressobj()
+    try:
+        stream.decompress(data[:_ZLIB_SAMPLE_BYTES])
+    except zlib.error:
+        return False
+    return stream.eof or len(data) > _ZLIB_SAMPLE_BYTES
 
 
 def has_zlib_header(data: bytes) -> bool:

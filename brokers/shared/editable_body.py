@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Final
 
@@ -74,10 +74,13 @@ class EditableBody:
     """Decompressed and decoded, with the original byte order mark and line endings."""
     codec: str
     """Encodes ``text`` to exactly the decompressed bytes. It names the byte order for UTF-16 and UTF-32."""
+    is_declared: bool = True
+    """False if the compression was detected from the body. An edited body is then compressed the same way."""
 
     @classmethod
-    def decode(cls, data: bytes, encoding: ContentEncoding) -> EditableBody | None:
+    def decode(cls, data: bytes, declared: ContentEncoding) -> EditableBody | None:
         """Return None if the body is binary, corrupt or too large, or would not survive a round trip as text."""
+        encoding = declared.for_body(data)
         try:
             plain, is_complete = encoding.decompress(data, MAX_TEXT_BYTES)
             codec = _explicit_codec(encoding.charset or "utf-8", plain)
@@ -88,7 +91,9 @@ class EditableBody:
             return None
         # HTML parsers replace NUL, whichever character set is declared.
         is_binary = "\0" in text or (not encoding.charset and BINARY.search(text) is not None)
-        return cls(data, encoding, text, codec) if is_complete and is_reversible and not is_binary else None
+        if is_binary or not (is_complete and is_reversible):
+            return None
+        return cls(data, encoding, text, codec, is_declared=encoding == declared)
 
     @property
     def form_text(self) -> str:
@@ -100,6 +105,8 @@ class EditableBody:
         If neither has changed, the result is the stored body, byte for byte. Raises ``ValueError``.
         """
         submitted = normalize_newlines(submitted)
+        if not (self.is_declared or encoding.compressions):
+            encoding = replace(encoding, compressions=self.encoding.compressions)
         if submitted == self.form_text and encoding == self.encoding:
             return self.data
         if encoding.unknown not in ("", self.encoding.unknown):

@@ -99,7 +99,7 @@ def check(schema: Schema) -> None:
 
 
 def _decompress(body: Body) -> tuple[Body, ContentEncoding]:
-    encoding = ContentEncoding.parse(body.content_type, body.content_encoding)
+    encoding = ContentEncoding.parse(body.content_type, body.content_encoding).for_body(body.data)
     try:
         data, is_complete = encoding.decompress(body.data, MOST, is_complete=body.whole)
     except DecompressionError as error:

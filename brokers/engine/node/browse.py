@@ -70,7 +70,7 @@ class BrowseSelection:
 
     async def has(self, message: Kept, gaps: Counter[str] | None = None) -> bool:
         """Return whether a message matches the search and the groups. Count an incomplete search in ``gaps``."""
-        if self.search and (len(message.body) > AT_ONCE or needs_decoding(message.header)):
+        if self.search and (len(message.body) > AT_ONCE or needs_decoding(message.header, message.body)):
             is_match, gap = await asyncio.to_thread(self.search.examine, *message[2:])
         else:
             is_match, gap = self.search.examine(*message[2:])

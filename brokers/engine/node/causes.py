@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+from brokers.content_encoding import ContentEncoding, DecompressionError
 from brokers.engine.control.message_rows import Bucket, DeadLetterGroup
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp.properties import decode_properties
@@ -111,7 +112,11 @@ def shape_of(body: bytes) -> str:
     """What kind of body it is: the keys of a JSON object, or text, or bytes."""
     if not body:
         return "empty"
-    if len(body) > LOOKED_INTO:
+    try:
+        body, is_complete = ContentEncoding().for_body(body).decompress(body, LOOKED_INTO)
+    except DecompressionError:
+        return "binary"
+    if len(body) > LOOKED_INTO or not is_complete:
         return "large"
     start = body.lstrip()[:1]
     if start in (b"{", b"["):

@@ -7,7 +7,12 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from brokers.content_encoding import ContentEncoding, DecompressionError
+from brokers.content_encoding import (
+    COMPRESSION_MAGIC,
+    ContentEncoding,
+    DecompressionError,
+    detect_compression,
+)
 
 MAX_DECODED_BYTES: Final = 8 << 20
 MIN_DECODED_BYTES: Final = 256 << 10
@@ -20,6 +25,9 @@ MAX_DECLARATION_BYTES: Final = 12 + 2 + 2 * 256
 _FLAGS_OFFSET: Final = 12
 _CONTENT_TYPE, _CONTENT_ENCODING = 0x80, 0x40
 _BINARY_FORMATS: Final = re.compile("msgpack|messagepack|avro|protobuf", re.IGNORECASE)
+_COMPRESSED_TYPES: Final = re.compile("zip|zlib|zstd|deflate|brotli|snappy|lz4|lzma|compress", re.IGNORECASE)
+_COMPRESSION_HEADER: Final = b"\x0bcompressionS"
+"""Celery's ``compression`` header in a field table. It is the only sign of Brotli, which has no magic bytes."""
 _SHORT_STRING: Final = b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(256))
 # Class 60, weight 0 and a body size below 4 GiB; then the flags and the one or two strings that they announce.
 # The lookahead keeps a false match inside a body from consuming the start of the next real header.
@@ -45,28 +53,41 @@ class SearchableBody(NamedTuple):
 
 class _Declaration(NamedTuple):
     encoding: ContentEncoding
-    is_binary_format: bool
+    is_binary_format: bool = False
+    has_compressed_type: bool = False
 
 
-def needs_decoding(header: bytes) -> bool:
-    """Return whether the content header declares anything other than uncompressed UTF-8."""
-    return _declaration_of(header) is not None
+_PLAIN: Final = _Declaration(ContentEncoding())
+
+
+def needs_decoding(header: bytes, body: bytes) -> bool:
+    """Return whether the body may be anything other than uncompressed UTF-8."""
+    return (
+        _declaration_of(header) is not None
+        or COMPRESSION_MAGIC.match(body) is not None
+        or _COMPRESSION_HEADER in header
+    )
 
 
 def decode_body(header: bytes, body: bytes) -> SearchableBody:
     """Return the body decompressed and as UTF-8. A body that cannot be decoded is returned as stored."""
-    declaration = _declaration_of(header)
-    if declaration is None or not body:
+    if not body or not needs_decoding(header, body):
         return SearchableBody(body)
-    encoding = declaration.encoding
+    declaration = _declaration_of(header) or _PLAIN
+    encoding = declaration.encoding.for_body(body)
     max_bytes = min(MAX_DECODED_BYTES, max(MIN_DECODED_BYTES, MAX_COMPRESSION_RATIO * len(body)))
     try:
         data, is_complete = encoding.decompress(body, max_bytes)
     except DecompressionError:
         return SearchableBody(body, SearchGap.UNDECODABLE)
+    if detect_compression(data):  # an unsupported format, or an undeclared second layer
+        return SearchableBody(data, SearchGap.UNDECODABLE)
     if declaration.is_binary_format:
         return SearchableBody(data, SearchGap.BINARY_FORMAT)
-    if not _is_utf8(encoding.charset) or encoding.unknown:
+    has_unknown_compression = not encoding.compressions and (
+        declaration.has_compressed_type or _COMPRESSION_HEADER in header
+    )
+    if not _is_utf8(encoding.charset) or encoding.unknown or has_unknown_compression:
         # Like the viewer, accept an unknown encoding name if the body is valid text.
         is_complete &= len(data) <= MAX_DECODED_BYTES
         try:
@@ -84,7 +105,11 @@ def decoding_hints(data: bytes) -> set[bytes]:
 
     The stored bytes of these messages do not contain the search terms, so a prefilter must not skip them.
     """
-    return {raw.lower() for raw in set(_DECLARATION.findall(data)) if _parse(raw) is not None}
+    hints = {raw for raw in set(_DECLARATION.findall(data)) if _parse(raw) is not None}
+    hints.update(COMPRESSION_MAGIC.findall(data))
+    if _COMPRESSION_HEADER in data:
+        hints.add(_COMPRESSION_HEADER)
+    return {hint.lower() for hint in hints}
 
 
 def _declaration_of(header: bytes) -> _Declaration | None:
@@ -106,8 +131,10 @@ def _parse(raw: bytes) -> _Declaration | None:
             values[flag] = raw[start:offset].decode("ascii", "replace")
     encoding = ContentEncoding.parse(values[_CONTENT_TYPE], values[_CONTENT_ENCODING])
     is_binary_format = _BINARY_FORMATS.search(values[_CONTENT_TYPE]) is not None
-    if encoding.compressions or encoding.unknown or is_binary_format or not _is_utf8(encoding.charset):
-        return _Declaration(encoding, is_binary_format)
+    has_compressed_type = _COMPRESSED_TYPES.search(values[_CONTENT_TYPE]) is not None
+    is_encoded = encoding.compressions or encoding.unknown or not _is_utf8(encoding.charset)
+    if is_encoded or is_binary_format or has_compressed_type:
+        return _Declaration(encoding, is_binary_format, has_compressed_type)
     return None
 
 
