@@ -20,6 +20,7 @@ from brokers.adapters.base import Cluster as Adapter
 from brokers.adapters.base import Queue, Refused
 from brokers.adapters.gaps import Gap, count_messages
 from brokers.adapters.rabbitmq import cluster as rabbitmq_cluster
+from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE
 from brokers.adapters.retained import MessageOutcome
 from brokers.backups import schedule
 from brokers.models import Cluster, Operation
@@ -254,3 +255,20 @@ def test_the_end_of_a_stream_is_found_under_traffic(broker: Broker) -> None:
         publishing.result()
     assert BATCH <= counts[0] <= counts[-1] <= operation.backup.messages
     assert (counts, operation.state) == (sorted(counts), Operation.State.DONE)
+
+
+@pytest.mark.parametrize("has_stream_port", [True, False])
+def test_a_search_abandons_a_stream_of_unconvertible_messages(
+    broker: Broker, has_stream_port: bool, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_stream_port:
+        request.getfixturevalue("without_stream_port")
+    monkeypatch.setattr("brokers.adapters.rabbitmq.retained.SEARCHED", 20)
+    broker.publish_amqp10(f"/queues/{STREAM}", "x" * 60)
+    key = (broker.vhost, STREAM)
+    until(lambda: broker.adapter.queue(*key).messages == 60, "the stream has statistics")
+    page = broker.adapter.retained().page(key, first=None, at=None, count=50, fate=MessageOutcome(search="x"))
+    assert (page.first, count_messages(page.gaps)) == (page.oldest, 60)
+    assert (
+        count_messages(gap for gap in page.gaps if gap.cause == "unconvertible") == MAX_UNCONVERTIBLE_PER_PAGE
+    )

@@ -15,7 +15,7 @@ from brokers.adapters.gaps import Gap, clip, count_messages, describe_gaps, merg
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.replay import Replaying, ReplayOptions
-from brokers.adapters.rabbitmq.stream import Stream, Written, offset_after
+from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE, Stream, Written, offset_after
 from brokers.adapters.retained import (
     UNTOLD,
     Found,
@@ -92,6 +92,7 @@ class RabbitMQRetained(Retained):
         wanted = HistoryFilter(search=search)
         gaps: dict[int, str] = {}
         with self._open(queue) as stream:
+            stream.max_unconvertible = MAX_UNCONVERTIBLE_PER_PAGE
             if at is not None:
                 first = stream.since([int(at)])[0]
             if search and first is None:
@@ -247,6 +248,8 @@ def _scan(
         for item in reading:
             if isinstance(item, Gap):
                 items.append(item)
+                if item.cause == "unconvertible":
+                    continue  # A timeout here would let the next request crash as many connections again.
             else:
                 is_match, gap = wanted.examine(item.route, item.header, item.body)
                 if is_match:
@@ -268,8 +271,11 @@ def _newest(
     gaps: list[Gap] = []
     until = time.monotonic() + LOOK_FOR
     chunk = SEARCHED
-    while first > stream.first and len(matches) < count and (first == end or time.monotonic() < until):
-        start = max(stream.first, first - chunk)
+    while first > stream.first and len(matches) < count:
+        if first < end and time.monotonic() >= until and not stream.is_abandoned:
+            break
+        # One gap then covers the rest of the stream, so that no further request continues the search.
+        start = stream.first if stream.is_abandoned else max(stream.first, first - chunk)
         reached, items = _scan(stream, wanted, range(start, first), chunk, search_gaps)
         if reached < first:
             # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.

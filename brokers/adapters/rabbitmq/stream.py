@@ -53,6 +53,8 @@ PROBE_TIMEOUT_S: Final = 2.0
 """Time without a delivery after which a stream without an index is assumed to have nothing more to deliver."""
 MAX_UNCONVERTIBLE: Final = 200
 """Messages that may crash a connection before reading stops. Each crash also writes a report to RabbitMQ's log."""
+MAX_UNCONVERTIBLE_PER_PAGE: Final = 5
+"""The same limit for pages and searches, which any user can repeat."""
 CRASHES_AS_PROOF: Final = 2
 """Connections that must fail at the same single message before it counts as unconvertible."""
 MAX_END_PROBES: Final = 64
@@ -123,7 +125,8 @@ class Stream:
         self._skips = skips
         self._is_last_deliverable = True
         self.unconvertible = 0
-        """The number of messages that crashed a connection, which ``MAX_UNCONVERTIBLE`` limits."""
+        """The number of messages that crashed a connection, which ``max_unconvertible`` limits."""
+        self.max_unconvertible = MAX_UNCONVERTIBLE
         try:
             if index is not None and not index.end:
                 # A replica that is still catching up looks empty too, so ask over AMQP 0-9-1 as well.
@@ -139,6 +142,11 @@ class Stream:
         if self._connection is None or self._connection.closed:
             self._connection = self._connect()
         return self._connection
+
+    @property
+    def is_abandoned(self) -> bool:
+        """True if so many messages crashed a connection that ``read`` reports all further offsets as a gap."""
+        return self.unconvertible >= self.max_unconvertible
 
     def __enter__(self) -> Self:
         return self
@@ -166,7 +174,7 @@ class Stream:
         at, end = max(first, self.first), min(end, self.end)
         suspect_end, crashes = at, 0
         while at < end:
-            if self.unconvertible >= MAX_UNCONVERTIBLE:
+            if self.is_abandoned:
                 yield Gap(at, end, "abandoned")
                 return
             # A crash also loses the deliveries before the culprit, so that window is read one message at a time.
