@@ -94,7 +94,7 @@ class Outages:
                 self._away.pop(name, None)
 
     def _runs(self, at: float, node: Node, before: _Seen | None) -> None:
-        if before is not None and _began_anew(at, node, before):
+        if before is not None and _began_anew(at, node, before) and not self._is_recorded(at, node, before):
             self._begin(node.name, before.at)
             self._away[node.name].until = at - (node.uptime or 0.0)
             # The announcement may have come and gone between two polls, so its absence proves nothing.
@@ -103,6 +103,19 @@ class Outages:
         if away is not None:
             away.until = max(away.since, away.until or at)
         self._seen[node.name] = _Seen(at, node.uptime, node.announced_shutdown)
+
+    def _is_recorded(self, at: float, node: Node, before: _Seen) -> bool:
+        """Return True if a restart belongs to an outage that has just ended.
+
+        A node that has reconnected is listed with the uptime of its previous process until it sends a report.
+        """
+        return any(
+            outage.node == node.name
+            and outage.until is not None
+            and at - outage.until <= SETTLED
+            and before.at - (before.uptime or 0.0) < outage.since
+            for outage in self._found
+        )
 
     def _begin(self, node: str, since: float) -> None:
         led = frozenset(key for key, leader in self._leaders.items() if leader == node)

@@ -39,3 +39,14 @@ def test_queues_are_counted_where_the_cluster_tells_no_fail_over() -> None:
     outages.look(101, {"node1": node(1, state="down")})
     (outage,) = outages.follow(110, led_by("node2", None, "node2"))
     assert (outage.moved, outage.stuck) == ({("/", "q0")}, {("/", "q1")})
+
+
+def test_an_outdated_uptime_after_a_restart_is_not_a_second_outage() -> None:
+    outages = Outages()
+    outages.look(100, {"node1": node(1, uptime=50.0)})
+    outages.look(101, {"node1": node(1, state="down")})
+    outages.look(102, {"node1": node(1, uptime=50.0)})
+    outages.look(103, {"node1": node(1, uptime=1.5)})
+    assert [(outage.since, outage.until) for outage in outages.follow(103, {})] == [(101, 102)]
+    outages.look(104, {"node1": node(1, uptime=0.5)})
+    assert len(outages.follow(104, {})) == 2
