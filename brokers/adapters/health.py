@@ -47,6 +47,11 @@ class Link:
         """True if the link is known not to forward messages."""
         return self.state not in (*_FORWARDING, UNKNOWN)
 
+    @property
+    def label(self) -> str:
+        """The name, followed by the virtual host unless that is the default one."""
+        return self.name if self.vhost in ("", "/") else f"{self.name} ({self.vhost})"
+
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
@@ -89,6 +94,29 @@ class Health:
     """Stable flags only. They must be enabled before an upgrade."""
     unreadable: Mapping[Check, str] = field(default_factory=dict)
     """The checks whose results are missing or incomplete, each with the reason."""
+
+    def affected_objects(self) -> dict[str, list[str]]:
+        """Return the names of the objects that the metrics of ``problem_counts`` count, by metric name."""
+        names: dict[str, Iterable[str]] = {
+            # A static shovel runs on every node, and an upstream has one link per queue or exchange.
+            "shovels_down": (
+                link.label if link.vhost else f"{link.name} ({link.node})"
+                for link in self.shovels
+                if link.is_down
+            ),
+            "federation_links_down": (
+                f"{link.label} \N{RIGHTWARDS ARROW} {link.destination.resource}".rstrip(
+                    " \N{RIGHTWARDS ARROW}"
+                )
+                for link in self.federation_links
+                if link.is_down
+            ),
+            "partitioned_nodes": (partition.node for partition in self.partitions),
+            "vhosts_down": (vhost.name for vhost in self.stopped_vhosts),
+            "feature_flags_disabled": self.disabled_feature_flags,
+            "health_checks_unreadable": self.unreadable,
+        }
+        return {metric: sorted(set(objects)) for metric, objects in names.items()}
 
     def problem_counts(self) -> dict[str, int]:
         """Return the number of problems by metric name.

@@ -35,7 +35,7 @@ class Problem:
 
 
 def find_problems(state: State) -> list[Problem]:
-    """Return the current problems, with the names and reasons that cluster-wide alerts do not carry."""
+    """Return the current problems, whether or not an alert has fired for them."""
     if state.lost is not None:
         return []
     problems = [
@@ -85,12 +85,7 @@ def health_problems(health: Health) -> Iterator[Problem]:
 
 
 def _names_of_down(links: Sequence[Link]) -> str:
-    names = (
-        link.name if link.vhost in ("", "/") else f"{link.name} ({link.vhost})"
-        for link in links
-        if link.is_down
-    )
-    return _list(list(dict.fromkeys(names)))
+    return _list(list(dict.fromkeys(link.label for link in links if link.is_down)))
 
 
 def _list(names: Sequence[str]) -> str:

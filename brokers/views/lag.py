@@ -127,6 +127,8 @@ class LagPage(Page):
             "waiting": sum(lag.queue.messages or 0 for lag in waiting),
             "without_statistics": state.totals.without_statistics,
             "growing": sum(lag.trend == "growing" for lag in waiting),
+            "has_unknown_trends": state.totals.without_statistics
+            or any(lag.growth is None for lag in waiting),
             "unread": sum(lag.queue.consumers == 0 for lag in waiting),
             "oldest": max(
                 (age for lag in waiting if (age := lag.queue.oldest_age) is not None), default=None

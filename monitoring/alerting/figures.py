@@ -56,7 +56,7 @@ def gather(clusters: Iterable[Cluster], now: datetime, *, own_look: bool = False
     home = home_of(rows)
     if home is not None:
         seen = found[home.pk]
-        found[home.pk] = Seen(seen.at, seen.answers, {**seen.values, "console": programs(now)}, seen.lost)
+        found[home.pk] = replace(seen, values={**seen.values, "console": programs(now)})
     return found
 
 
@@ -92,7 +92,7 @@ def _collected(cluster: Cluster, at: float) -> Seen | None:
     answers = of_cluster.values.get("", {}).get("answers", 0.0) > 0
     if answers:
         values |= {kind: store.latest(cluster.pk, kind).values for kind in ("node", "queue")}
-    return Seen(at, answers, values)
+    return Seen(at, answers, values, affected=of_cluster.affected)
 
 
 def _looked(clusters: list[Cluster], at: float) -> dict[int, Seen]:
@@ -139,4 +139,5 @@ def _answer(
         lost = "an error in the console; see its log"
     values = by_kind(figures_of(change.nodes, change.queues, lost, change.health))
     values["cluster"][""] |= {**change.rates, **backups.figures(cluster, at)}
-    return Seen(at, lost is None, values, lost or "", COLLECTED)
+    affected = {} if change.health is None else change.health.affected_objects()
+    return Seen(at, lost is None, values, lost or "", COLLECTED, affected)

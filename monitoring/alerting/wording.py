@@ -3,25 +3,62 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from typing import Final
 
 from django.utils.timezone import localtime
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, override
 
 from brokers.templatetags.mq import duration, number, rate
-from monitoring.models import Rule
+from monitoring.models import Alert, Rule
+from monitoring.rules.affected import names_of
 from monitoring.rules.backlog import Backlog
-from monitoring.rules.defaults import DEFAULTS
+from monitoring.rules.defaults import DEFAULTS, Default
 from monitoring.views.rules_words import condition, told_value
+
+MAX_NAMES: Final = 10
+
+
+def describe(alert: Alert) -> str:
+    """Return the text of ``alert`` in the active language, with the affected objects."""
+    rule = alert.rule
+    if alert.resolved is None and alert.clear_since is None:
+        return _with_names(sentence(rule, alert.subject, alert.value, alert.backlog), alert)
+    # The current value is normal, so only the value at which the alert fired describes the problem.
+    problem = _with_names(sentence(rule, alert.subject, alert.fired_value), alert)
+    if alert.resolved is not None:
+        return problem
+    default = _default_of(rule)
+    if alert.value is None or (default is not None and "{value}" not in default.said):
+        return _("Recovering. When it fired: {problem}").format(problem=problem)
+    return _("Recovering (now {value}). When it fired: {problem}").format(
+        value=told_value(rule, alert.value), problem=problem
+    )
+
+
+def _with_names(text: str, alert: Alert) -> str:
+    if not (names := names_of(alert.affected)):
+        return text
+    listed = ", ".join(names[:MAX_NAMES]) + (", …" if len(names) > MAX_NAMES else "")
+    return _("{problem} Affected: {names}.").format(problem=text, names=listed)
+
+
+def _default_of(rule: Rule) -> Default | None:
+    """Return the built-in rule whose texts apply to ``rule``."""
+    default = DEFAULTS.get(rule.slug) if rule.builtin else None
+    return (
+        default if default and (default.rule.kind, default.rule.metric) == (rule.kind, rule.metric) else None
+    )
 
 
 def sentence(rule: Rule, subject: str, value: float | None, backlog: Backlog | None = None) -> str:
     """What is wrong with ``subject``, in the reader's language and zone."""
     if backlog is not None:
         return _("{subject}: {why}.").format(subject=subject, why=_why(backlog))
-    default = DEFAULTS.get(rule.slug) if rule.builtin else None
-    is_default = default is not None and default.rule.kind == rule.kind and default.rule.metric == rule.metric
-    if default is not None and is_default and (value is not None or "{value}" not in default.said):
+    default = _default_of(rule)
+    if default is not None and default.at_limit and value is not None and value < 1:
+        return _(default.at_limit).format(subject=subject)
+    if default is not None and (value is not None or "{value}" not in default.said):
         return _(default.said).format(subject=subject, value=told_value(rule, value))
     name = _(rule.name) if rule.builtin else rule.name
     where = f"{subject}: {name}" if subject else str(name)
@@ -63,7 +100,7 @@ def _rate(value: float) -> str:
     return f"{value:.2g}" if 0.001 <= value < 1 else rate(value)
 
 
-def stored(rule: Rule, subject: str, value: float | None, backlog: Backlog | None = None) -> str:
-    """The same as it is kept: in English, whoever's request or task it is."""
+def stored(alert: Alert) -> str:
+    """Return the value for ``alert.text``, which is English whatever the active language is."""
     with override("en"):
-        return sentence(rule, subject, value, backlog)
+        return describe(alert)

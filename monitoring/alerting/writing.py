@@ -14,6 +14,7 @@ from monitoring import signals
 from monitoring.alerting import wording
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Rule, Silence
 from monitoring.models.alerts import Quiet
+from monitoring.rules.affected import track
 from monitoring.rules.evaluate import Finding
 from monitoring.rules.grouping import GRACE, Member, causes
 from monitoring.rules.states import FLAP_SPAN, Course, State, due, step
@@ -54,7 +55,8 @@ class AlertRound:
         self._dirty: dict[int, dict[str, Any]] = defaultdict(dict)
         self._dropped: list[int] = []
         self._fired: set[int] = set()
-        self._stale_effects: list[tuple[Alert, Rule, Finding]] = []
+        self._stale_effects: list[tuple[Alert, Finding]] = []
+        self._outdated_texts: list[Alert] = []
 
     def write(self, found: Mapping[int, list[Finding]]) -> None:
         """Bring the alerts to where ``found`` (rule -> findings) has them.
@@ -73,6 +75,8 @@ class AlertRound:
         stale = [entry for entry in self._stale_effects if entry[0].resolved is None]
         for entry in sorted(stale, key=lambda entry: entry[0].changed)[:MAX_EFFECT_REFRESHES]:
             self._set_value(*entry)
+        for alert in self._outdated_texts:
+            self._set_changed(alert, text=wording.stored(alert))
         self._explain()
         self._tell()
         self._save()
@@ -101,11 +105,13 @@ class AlertRound:
         if alert is None:
             alert = self._begin(rule, finding)
         fires = after.loud and (before is None or not before.loud)
-        self._note_value(
-            alert, rule, finding, is_urgent=fires or (after != before and alert.cause_id is None)
-        )
+        # The effects of a cause are refreshed later, but only if their value has changed.
+        is_deferred = alert.cause_id is not None and finding.value != alert.value
+        self._note_value(alert, rule, finding, is_urgent=fires or (after != before and not is_deferred))
         if after != before:
             self._follow(alert, before, after)
+        if finding.holds is not None and alert.resolved is None and (finding.affected or alert.affected):
+            self._track_affected(alert, rule, finding)
         if (at := due(after, rule)) is not None:
             self.waits.append(max(0.0, at - self._now.timestamp()))
 
@@ -118,12 +124,12 @@ class AlertRound:
             severity=rule.severity,
             labels=rule.labels,
             value=finding.value,
-            text=wording.stored(rule, finding.subject, finding.value, finding.backlog),
             backlog=finding.backlog,
             began=self._now,
             onset=_moment(finding.onset),
             changed=self._now,
         )
+        alert.text = wording.stored(alert)
         self._new.append(alert)
         self._open[rule.pk, finding.subject] = alert
         return alert
@@ -136,13 +142,24 @@ class AlertRound:
             return
         is_stale = abs(self._now - alert.changed) >= REFRESH
         if is_urgent or (is_stale and alert.cause_id is None):
-            self._set_value(alert, rule, finding)
+            self._set_value(alert, finding)
         elif is_stale:
-            self._stale_effects.append((alert, rule, finding))
+            self._stale_effects.append((alert, finding))
 
-    def _set_value(self, alert: Alert, rule: Rule, finding: Finding) -> None:
-        text = wording.stored(rule, finding.subject, finding.value, finding.backlog)
-        self._set_changed(alert, value=finding.value, text=text, backlog=finding.backlog)
+    def _set_value(self, alert: Alert, finding: Finding) -> None:
+        self._set_changed(alert, value=finding.value, backlog=finding.backlog)
+        self._outdated_texts.append(alert)
+
+    def _track_affected(self, alert: Alert, rule: Rule, finding: Finding) -> None:
+        """Fire again when a further object fails. An acknowledgement covers only the objects known at the time."""
+        affected, has_new_failure = track(alert, rule, finding.affected, self._now.timestamp())
+        if affected != alert.affected:
+            self._set(alert, affected=affected)
+            self._set_value(alert, finding)
+        if has_new_failure:
+            self._fired.add(id(alert))
+            self._set(alert, state=Alert.State.FIRING, fired_value=finding.value)
+            self._set(alert, acknowledged=None, acknowledged_by=None, note="")
 
     def _set_changed(self, alert: Alert, **fields: Any) -> None:
         """Set only the fields that differ, so that ``_alike`` can still update many alerts in one statement."""
@@ -171,10 +188,7 @@ class AlertRound:
             self._dropped.append(alert.pk)
             return
         self._set(alert, state=Alert.State.RESOLVED, resolved=self._now)
-        # The history describes the problem, not the normal value that ended it.
-        self._set_changed(
-            alert, text=wording.stored(alert.rule, alert.subject, alert.fired_value), backlog=None
-        )
+        self._set_changed(alert, text=wording.stored(alert), backlog=None)
         text = f"Over: {alert.text}" if not why else f"Over, {why}: {alert.text}"
         self._change(alert, text)
         self._past.append(alert)

@@ -154,7 +154,10 @@ class Collector:
             for kind in stale:
                 columns = self._sampler.columns[kind]
                 names = columns.pack_names() if columns.renamed else b""
-                news.append(LatestValues(kind=kind, at=at[kind], names=names, data=columns.pack()))
+                affected = self._sampler.affected if kind == "cluster" else {}
+                news.append(
+                    LatestValues(kind=kind, at=at[kind], names=names, data=columns.pack(), affected=affected)
+                )
         try:
             writer.write(blocks, news, at)
         except DatabaseError as error:

@@ -54,6 +54,8 @@ class Looked:
     """Figures of the cluster that are no sums over its queues."""
     everything: bool = False
     lost: str | None = None
+    affected: Mapping[str, list[str]] = field(default_factory=dict)
+    """See ``Health.affected_objects``."""
 
 
 class Sampler:
@@ -65,6 +67,8 @@ class Sampler:
         """Kind -> when its latest values were last true."""
         self.stale: set[str] = set()
         """Kinds whose latest values are not what was written."""
+        self.affected: Mapping[str, list[str]] = {}
+        """``Looked.affected`` of the last tick."""
         self._held: dict[Subject, dict[str, float]] = {}
         self._open: dict[Subject, Building] = {}
         self._done: deque[tuple[Subject, Grid]] = deque(maxlen=BACKLOG)
@@ -98,6 +102,7 @@ class Sampler:
     def tick(self, at: int, seen: Looked) -> None:
         """Second ``at``: note all that ``seen`` says."""
         self._turn(at)
+        self.affected = seen.affected
         if seen.lost is not None:
             self._lose(at)
             self._put(at, CLUSTER, {"answers": 0.0, **self._extra})
@@ -278,19 +283,23 @@ class ClusterChanges:
             self._note(Delta(everything=True))
             return Looked(lost=lost)
         nodes, queues = state.nodes.copy(), state.queues | state.internal_queues
+        health = state.health
+        affected = {} if health is None else health.affected_objects()
         whole = {
             **state.rates,
-            **health_values(state.health),
+            **health_values(health),
             "queues_at_risk": float(survival(state).at_risk),
             "queues_without_statistics": float(state.totals.without_statistics),
         }
         if news.everything:
             found = {_subject(key): queue for key, queue in queues.items()}
-            return Looked(nodes, found, whole=whole, everything=True)
+            return Looked(nodes, found, whole=whole, everything=True, affected=affected)
         changed = news.queues | news.internal_queues
         present = {key: queue for key in changed if (queue := queues.get(key)) is not None}
         gone = [_subject(key) for key in changed if key not in present]
-        return Looked(nodes, {_subject(key): queue for key, queue in present.items()}, gone, whole)
+        return Looked(
+            nodes, {_subject(key): queue for key, queue in present.items()}, gone, whole, affected=affected
+        )
 
 
 def _subject(key: QueueKey) -> Subject:

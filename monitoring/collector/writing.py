@@ -62,7 +62,9 @@ class SeriesWriter:
     def _put_latest(self, news: Iterable[LatestValues], known_at: dict[str, float]) -> None:
         written = set()
         for row in news:
-            changes = {"at": row.at, "data": row.data, **({"names": row.names} if row.names else {})}
+            changes = {"at": row.at, "data": row.data, "affected": row.affected}
+            if row.names:
+                changes["names"] = row.names
             LatestValues.objects.update_or_create(cluster_id=self._cluster, kind=row.kind, defaults=changes)
             written.add(row.kind)
         for kind, at in known_at.items():

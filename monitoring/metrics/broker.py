@@ -125,7 +125,8 @@ def cluster_figures(page: Exposition, cluster: str, state: State) -> None:
         f"{OURS}queues_at_risk", "Queues that stop with one machine or zone", survival(state).at_risk, labels
     )
     for name, (help, _) in _TROUBLES.items():
-        page.sample(f"{OURS}{name}", help, found[name], labels)
+        if name in found:
+            page.sample(f"{OURS}{name}", help, found[name], labels)
     if "oldest" in found:
         page.sample(
             f"{OURS}oldest_message_age_seconds",
@@ -223,11 +224,11 @@ _TROUBLES: Final[dict[str, tuple[str, Trouble]]] = {
     ),
     "queues_below_target": (
         "Queues with fewer running copies than they should have",
-        lambda queue, size: queues.missing(size).value(queue),
+        lambda queue, size: bool(queues.missing(size).value(queue)),
     ),
     "queues_without_consumers": (
         "Queues with messages that nobody consumes",
-        lambda queue, size: bool(queue.ready) and queue.consumers == 0,
+        lambda queue, size: None if queue.lacks_statistics else bool(queue.ready) and queue.consumers == 0,
     ),
 }
 
@@ -246,11 +247,20 @@ def _running(state: State) -> list[Node]:
 
 
 def _sums(state: State) -> dict[str, list[float | None]]:
-    """Sum each figure by leader. A sum is None if the node leads queues and none of them reports the figure."""
+    """Sum each figure by leader. A sum is None if none of the node's queues, or of the cluster's, reports it."""
     by_leader: dict[str, list[Queue]] = {node: [] for node in (*state.nodes.copy(), NOBODY)}
-    for queue in state.queues.copy().values():
+    all_queues = state.queues.copy().values()
+    for queue in all_queues:
         by_leader.setdefault(queue.leader or NOBODY, []).append(queue)
-    return {node: [_sum(figure, led) for figure in _SUMMED] for node, led in by_leader.items()}
+    unreported = {
+        figure
+        for figure in _SUMMED
+        if all_queues and all(figure.value(queue) is None for queue in all_queues)
+    }
+    return {
+        node: [None if figure in unreported else _sum(figure, led) for figure in _SUMMED]
+        for node, led in by_leader.items()
+    }
 
 
 def _sum(figure: Figure[Queue], led: list[Queue]) -> float | None:
@@ -271,11 +281,17 @@ def _lag_by_node(state: State) -> dict[str, dict[str, float]]:
 
 
 def _troubles(all_queues: tuple[Queue, ...], size: int) -> dict[str, float]:
-    found = {
-        name: float(sum(bool(is_so(queue, size)) for queue in all_queues))
-        for name, (_, is_so) in _TROUBLES.items()
-    }
-    ages = [age for queue in all_queues if (age := queues.oldest_age(queue)) is not None]
-    if ages or not all_queues:
-        found["oldest"] = max(ages, default=0.0)
-    return found
+    """Aggregate over all queues. A result of 0 is omitted if the value of any queue is unknown."""
+    results = {}
+    for name, (_, has_trouble) in _TROUBLES.items():
+        verdicts = [has_trouble(queue, size) for queue in all_queues]
+        if (count := sum(map(bool, verdicts))) or None not in verdicts:
+            results[name] = float(count)
+    ages = [
+        queues.oldest_age(queue)
+        for queue in all_queues
+        if queue.ready or queue.lacks_statistics or queue.oldest_age is not None
+    ]
+    if (oldest := max(filter(None, ages), default=0.0)) or None not in ages:
+        results["oldest"] = oldest
+    return results

@@ -49,7 +49,9 @@ NODES: Final[Mapping[str, tuple[NodeFigure, ...]]] = {
         NodeFigure(
             "alarms_file_descriptor_limit",
             "Is 1 when no file can be opened any more",
-            lambda node: bool(node.files and node.files_limit and node.files >= node.files_limit),
+            lambda node: (
+                node.files >= node.files_limit if node.files is not None and node.files_limit else None
+            ),
         ),
     ),
     "connection_churn_metrics": (

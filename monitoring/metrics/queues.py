@@ -53,7 +53,7 @@ QUEUES: Final[Mapping[str, tuple[QueueFigure, ...]]] = {
         ),
     ),
     "ra_metrics": (
-        QueueFigure("raft_term_total", "Raft term of the queue", lambda queue: queue.term, COUNTER),
+        QueueFigure("raft_term_total", "Raft term of the queue", lambda queue: queue.term or None, COUNTER),
     ),
 }
 """Family -> figures."""

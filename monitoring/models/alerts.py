@@ -143,6 +143,10 @@ class Alert(models.Model):
         null=True,
         help_text="Why its queue grows, where the rule looks at that: see monitoring.rules.backlog.",
     )
+    affected = models.JSONField(
+        default=dict,
+        help_text="The state of each object that the metric counts: see monitoring.rules.affected.",
+    )
     cause = models.ForeignKey(
         "self",
         on_delete=models.SET_NULL,

@@ -70,6 +70,7 @@ class LatestValues(MetricsModel):
     at = models.FloatField(help_text="Seconds since 1970.")
     names = models.BinaryField(default=bytes)
     data = models.BinaryField(default=bytes)
+    affected = models.JSONField(default=dict, help_text="Metric -> the names of the objects that it counts.")
 
     class Meta:
         constraints = (models.UniqueConstraint(fields=("cluster", "kind"), name="one_latest_a_kind"),)

@@ -13,6 +13,7 @@ from django.urls import reverse
 from django.utils.translation import override
 
 from monitoring.models import Alert, AlertChange
+from monitoring.rules.affected import names_of
 from monitoring.views.rules_words import told_value
 
 VERSION: Final = 1
@@ -58,6 +59,7 @@ def of_change(
                 "runbook": whole(reverse("runbook", args=(alert.rule.slug,))),
             },
             "labels": labels_of(alert),
+            "affected": names_of(alert.affected),
             "value": alert.value,
             "fired_value": alert.fired_value,
             "fired_value_text": _fired_value_text(alert),

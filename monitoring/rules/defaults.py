@@ -27,12 +27,18 @@ class Default:
 
     rule: Rule
     said: str
+    at_limit: str = ""
+    """Replaces ``said`` when a forecast's limit has been reached."""
 
 
-def _default(slug: str, subject_kind: str, metric: str, *, said: str, **asked: Any) -> Default:
+def _default(
+    slug: str, subject_kind: str, metric: str, *, said: str, at_limit: str = "", **asked: Any
+) -> Default:
     if "only_metric" in asked:
         asked = {"only_comparison": "above", "only_threshold": 0, **asked}
-    return Default(Rule(slug=slug, subject_kind=subject_kind, metric=metric, builtin=True, **asked), said)
+    return Default(
+        Rule(slug=slug, subject_kind=subject_kind, metric=metric, builtin=True, **asked), said, at_limit
+    )
 
 
 _DEFAULTS: Final = (
@@ -138,6 +144,7 @@ _DEFAULTS: Final = (
         keep_firing=5 * MINUTE, name=_("Disk will be full"),
         description=_("At the rate of the last hour, a node's disk will be at its limit within hours."),
         said=_("The disk of {subject} will be at its limit in {value}."),
+        at_limit=_("The disk of {subject} is at its limit."),
     ),
     _default(
         "queue-limit-forecast", "queue", "limit_share", kind="forecast", comparison="below",
@@ -147,6 +154,7 @@ _DEFAULTS: Final = (
         description=_("At the rate of the last minutes, "
                       "a queue will be as long as it may be. It then drops or refuses."),
         said=_("{subject} will be at its length limit in {value}."),
+        at_limit=_("{subject} is at its length limit."),
     ),
     _default(
         "certificate-expiry", "node", "certificate_days", comparison="below", threshold=14,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import dropwhile
 from typing import NamedTuple
 
 from brokers.shared.name_pattern import named
@@ -33,12 +34,15 @@ class Seen:
     """Why it does not answer."""
     hidden: Collection[str] = ()
     """Metrics that could not be seen this time: where they are missing, that says nothing."""
+    affected: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """See ``Health.affected_objects``."""
 
 
 class Finding(NamedTuple):
     """What a rule says of one subject. ``holds``: None is unknown. ``gone``: there is no such subject any more.
 
     ``backlog``: why it grows, where the rule looks at that. ``onset``: see ``condition.onset_of``.
+    ``affected``: the names of the objects that a cluster metric counts.
     """
 
     subject: str
@@ -47,6 +51,7 @@ class Finding(NamedTuple):
     gone: bool = False
     backlog: Backlog | None = None
     onset: float | None = None
+    affected: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,9 @@ def evaluate(rule: Rule, seen: Seen, opened: Open, window: Window) -> list[Findi
         found = dict(_trends(rule, seen, subjects, opened, window))
     else:
         found = dict(_thresholds(rule, subjects, opened))
+        if rule.subject_kind == "cluster" and rule.comparison == "above":
+            affected = seen.affected.get(rule.metric, ())
+            found = {subject: finding._replace(affected=affected) for subject, finding in found.items()}
     for subject in _all(opened):
         if subject not in found:
             found[subject] = _otherwise(rule, subject, subjects, seen.hidden)
@@ -125,11 +133,26 @@ def _candidates(rule: Rule, subjects: Mapping[str, Values], opened: Open) -> lis
         subject
         for subject, values in subjects.items()
         if rule.metric in values
-        and only(rule, values)
+        and (only(rule, values) or _lacks_wait_time(rule, values))
         and (subject in waiting or _can_move(rule, values))
         and rule.matches(subject)
         and known(rule.subject_kind, values, rule.metric)
     ]
+
+
+def _lacks_wait_time(rule: Rule, values: Values) -> bool:
+    """Return True if a growth rule requires a long wait time, but the queue's delivery rate is unknown."""
+    return (
+        (rule.kind, rule.metric, rule.comparison) == ("rate", "ready", "above")
+        and (rule.only_metric, rule.only_comparison) == ("wait", "above")
+        and "wait" not in values
+    )
+
+
+def _has_drained(points: Points) -> bool:
+    """Return True if the queue became empty after it had messages."""
+    depths = (value for value in points.values if value is not None)
+    return 0 in dropwhile(lambda depth: depth == 0, depths)
 
 
 def _can_move(rule: Rule, values: Values) -> bool:
@@ -150,12 +173,14 @@ def _trends(
         points = series.get(subject)
         limit = limit_of(rule, subjects[subject])
         value = measure(rule, points, seen.at, limit) if points is not None else None
-        if value is None:
+        if value is None or points is None:
             yield subject, Finding(subject, None, None)
             continue
         shown = None if value == NEVER else value
         verdict = holds(rule, value, subject in opened.firing)
-        grows = verdict and rule.kind == "rate" and rule.metric == "ready"
+        if _lacks_wait_time(rule, subjects[subject]) and _has_drained(points):
+            verdict = False  # Without a delivery rate, only the depth shows whether the consumers keep up.
+        grows = verdict and rule.kind == "rate" and rule.metric == "ready" and "wait" in subjects[subject]
         why = backlog(subjects[subject], value, seen.at) if grows else None
         yield subject, Finding(subject, shown, verdict, backlog=why)
 

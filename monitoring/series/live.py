@@ -194,9 +194,10 @@ def summed(known: Callable[[str], Sequence[float]], count: int) -> Values:
         if values or not count or is_zero:
             found[name] = float(sum(values))
     copies = bool(known("replicas_missing"))
+    is_empty = has_statistics and not found["ready"]
     for name in LARGEST:
         values = known(name)
-        if values or (has_statistics if name == "oldest_age" else not copies):
+        if values or (is_empty if name == "oldest_age" else not copies):
             found[name] = max(values, default=0.0)
     return found | _redeliver_share(found)
 

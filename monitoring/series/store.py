@@ -10,7 +10,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Collection as Some
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from brokers.adapters.base import CONSOLE_VHOST
@@ -34,6 +34,8 @@ class Latest(NamedTuple):
 
     at: float
     values: dict[str, dict[str, float]]
+    affected: Mapping[str, list[str]] = {}
+    """See ``Health.affected_objects``."""
 
 
 class TierRange(NamedTuple):
@@ -56,7 +58,7 @@ def latest(cluster: int, kind: str, metrics: Iterable[str] | None = None) -> Lat
     if row is None:
         return Latest(0.0, {})
     wanted = None if metrics is None else frozenset(metrics)
-    return Latest(row.at, packed.as_told(packed.unpack(row.names, row.data, wanted), row.at))
+    return Latest(row.at, packed.as_told(packed.unpack(row.names, row.data, wanted), row.at), row.affected)
 
 
 def read(

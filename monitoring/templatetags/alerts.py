@@ -23,7 +23,7 @@ from brokers.live.table import PAGE_SIZE
 from brokers.models import Cluster
 from brokers.views.overview import Remedy
 from monitoring.alerting.evaluation import is_overdue
-from monitoring.alerting.wording import sentence
+from monitoring.alerting.wording import describe
 from monitoring.models import Alert, MaintenanceWindow, Rule
 from monitoring.models.alerts import Quiet, Severity, SubjectKind
 from monitoring.series.subject import queue_of_subject, subject_of_queue
@@ -77,8 +77,7 @@ def said(alert: Alert) -> str:
     """What is wrong, in the reader's language. It is kept in English."""
     if (get_language() or "en").startswith("en"):
         return alert.text
-    value = alert.value if alert.resolved is None else alert.fired_value
-    return sentence(alert.rule, alert.subject, value, alert.backlog)
+    return describe(alert)
 
 
 @register.filter

@@ -57,12 +57,13 @@ def find(cluster: Cluster, state: State) -> list[AlertGroup]:
 
 
 def _alert(cluster: Cluster, rule: Rule, finding: Finding) -> Alert:
-    return Alert(
+    alert = Alert(
         rule=rule,
         cluster=cluster,
         subject_kind=rule.subject_kind,
         subject=finding.subject,
         severity=rule.severity,
         value=finding.value,
-        text=wording.stored(rule, finding.subject, finding.value),
     )
+    alert.text = wording.stored(alert)
+    return alert

@@ -10,12 +10,14 @@ import pytest
 from django.test import Client
 
 from brokers.adapters.base import Queue
+from brokers.adapters.health import Health, Link
 from brokers.models import Cluster
-from monitoring.alerting import acts, writing
+from monitoring.alerting import acts, wording, writing
 from monitoring.models import Alert, Channel, Notification, Route, Rule, Silence
 from monitoring.notify import acts as notify_acts
 from monitoring.notify import outbox, sender
 from monitoring.rules.condition import onset_of
+from monitoring.rules.defaults import DEFAULTS
 from monitoring.series.buckets import Points
 from mqconsole.people.models import User
 from tests.console.fake import FakeCluster, queue
@@ -59,7 +61,8 @@ def notified(clock: Clock) -> list[str]:
 def test_the_value_is_current(clock: Clock, fake: FakeCluster, viewer: Client, ready: int) -> None:
     alert = set_depth(fake, clock, ready)
     assert (alert.state, alert.value, alert.fired_value) == ("firing", ready, 500)
-    assert "500" not in alert.text
+    assert alert.text.startswith("orders: Deep: 80" if ready > 10 else "Recovering (now 3). When it fired: ")
+    assert ("500" in alert.text) == (ready <= 10)
     html = viewer.get(f"/clusters/local/alerts/of/{alert.pk}/").content.decode()
     assert f"<dt>Current value</dt><dd>{ready}</dd>" in html
     assert "<dt>Value when fired</dt><dd>500</dd>" in html
@@ -177,3 +180,82 @@ def test_an_acknowledged_alert_is_not_sent_to_a_new_route(clock: Clock) -> None:
     acts.acknowledge(Alert.objects.get(), User.objects.create_user("on-call"))
     add_route("team")
     assert notified(clock) == []
+
+
+@pytest.fixture
+def shovel_clock(row: Cluster, fake: FakeCluster) -> Clock:
+    """Return a clock at which the alert about the shovel "first" has been sent and acknowledged."""
+    Rule.objects.exclude(slug="shovel-down").update(enabled=False)
+    add_route("team")
+    clock = Clock()
+    acts.acknowledge(fail_shovels(fake, clock, "first"), User.objects.create_user("on-call"))
+    return clock
+
+
+def fail_shovels(fake: FakeCluster, clock: Clock, *names: str, seconds: float = 31) -> Alert:
+    fake.health_report = Health(shovels=tuple(Link("/", name, "dynamic", "terminated") for name in names))
+    clock.evaluate(1)
+    clock.evaluate(seconds)
+    return Alert.objects.get()
+
+
+def sent_texts() -> list[str]:
+    return [notification.payload["text"] for notification in Notification.objects.order_by("pk")]
+
+
+@pytest.mark.parametrize("names", [("second", "first"), ("second",)], ids=["added", "replaced"])
+def test_a_further_failing_shovel_is_notified(
+    shovel_clock: Clock, fake: FakeCluster, names: tuple[str, ...]
+) -> None:
+    alert = fail_shovels(fake, shovel_clock, *names)
+    shovel_clock.evaluate(100)
+    assert (alert.state, alert.acknowledged_by) == ("firing", None)
+    assert sent_texts() == [
+        "Shovels that are not forwarding messages: 1. Affected: first.",
+        f"Shovels that are not forwarding messages: {len(names)}. Affected: {', '.join(names)}.",
+    ]
+
+
+def test_a_brief_failure_or_recovery_keeps_the_acknowledgement(
+    shovel_clock: Clock, fake: FakeCluster
+) -> None:
+    fail_shovels(fake, shovel_clock, "first", "restarting", seconds=5)
+    text = fail_shovels(fake, shovel_clock, seconds=5).text
+    assert text.startswith("Recovering (now 0). When it fired: Shovels that are not forwarding messages: 1.")
+    alert = fail_shovels(fake, shovel_clock, "first")
+    assert (alert.state, [alert.text]) == ("acknowledged", sent_texts())
+    assert fail_shovels(fake, shovel_clock).state == "resolved"
+    assert sent_texts()[-1] == f"Over: {alert.text}"
+
+
+def test_a_shovel_that_fails_during_a_silence_is_notified_afterwards(
+    shovel_clock: Clock, fake: FakeCluster
+) -> None:
+    now = shovel_clock.now
+    Silence.objects.create(reason="known", starts=now, ends=now + timedelta(minutes=1))
+    fail_shovels(fake, shovel_clock, "first", "second")
+    assert len(sent_texts()) == 1
+    shovel_clock.evaluate(60)
+    assert notified(shovel_clock) == ["team", "team"]
+
+
+def test_a_full_queue_is_not_forecast() -> None:
+    assert wording.sentence(DEFAULTS["queue-limit-forecast"].rule, "q", 0) == "q is at its length limit."
+
+
+@pytest.mark.parametrize("has_drained", [False, True])
+def test_growth_is_detected_without_a_delivery_rate(
+    row: Cluster, fake: FakeCluster, has_drained: bool
+) -> None:
+    Rule.objects.exclude(slug="queue-growing").update(enabled=False)
+    clock = Clock()
+    now = int(clock.now.timestamp())
+
+    def orders(at: float) -> tuple[Queue]:
+        depth = 0 if has_drained and now - 100 < at < now - 70 else int(at - now + 600)
+        return (queue("orders", ready=depth, messages=depth, consumers=1, deliver_rate=None, ack_rate=None),)
+
+    Collecting(row).run(now - 600, now, orders)
+    fake.put(*orders(now))
+    clock.evaluate(1)
+    assert [alert.text[:15] for alert in Alert.objects.all()] == ([] if has_drained else ["orders grows by"])

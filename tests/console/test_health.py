@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -18,9 +20,12 @@ from brokers.live import state as live_state
 from brokers.live.state import State
 from brokers.models import Cluster
 from monitoring import heartbeats
+from monitoring.collector import lease
+from monitoring.collector.runner import Collector
 from monitoring.collector.sampler import Looked, Sampler
+from monitoring.collector.writing import SeriesWriter
 from monitoring.models import Alert, Rule
-from monitoring.series import latest
+from monitoring.series import latest, store
 from monitoring.series.subject import Subject
 from tests.console.fake import FakeCluster, node, queue
 from tests.console.test_evaluation import Clock
@@ -185,3 +190,30 @@ def test_consumers_that_cannot_be_listed_are_reported(viewer: Client, fake: Fake
     html = page(viewer, CONSUMERS)
     assert "counts 1 consumer that it does not list" in html
     assert "Nobody consumes" not in html
+
+
+def test_totals_over_unknown_values_are_not_zero(viewer: Client, fake: FakeCluster) -> None:
+    fake.put(without_statistics("hello"))
+    for label in ("In queues", "Growing", "Nobody reads"):
+        assert f"<dt>{label}</dt><dd>\N{EN DASH}" in page(viewer, "lag/")
+    assert "mqconsole_queues_without_consumers{" not in viewer.get("/metrics").content.decode()
+
+
+def test_metrics_omit_unknown_ages_and_terms(viewer: Client, fake: FakeCluster) -> None:
+    for known in fake.snapshot().queues:
+        fake.put(replace(known, term=0))
+    fake.put(queue("waiting", ready=3, messages=3, oldest_age=None, term=0))
+    metrics = viewer.get("/metrics").content.decode()
+    assert "mqconsole_queues_without_consumers{" in metrics
+    assert "mqconsole_oldest_message_age_seconds{" not in metrics
+    assert "rabbitmq_raft_term_total{" not in metrics
+
+
+def test_the_collector_passes_on_the_affected_objects(row: Cluster) -> None:
+    sampler, affected = Sampler(), UNHEALTHY["shovel-down"].affected_objects()
+    sampler.tick(1, Looked(affected=affected))
+    collector = Collector(row, threading.Event())
+    collector._sampler = sampler
+    assert lease.claim(row, collector._word)
+    collector._write_once(SeriesWriter(row.pk, collector._word), flush=False)
+    assert store.latest(row.pk, "cluster").affected["shovels_down"] == ["orders"]

@@ -19,6 +19,7 @@ from rstream import Consumer as StreamConsumer
 
 from brokers import adapters
 from brokers.adapters.base import Cluster as Adapter
+from brokers.adapters.base import ClusterUnavailable
 from brokers.adapters.health import Partition
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.management import Management
@@ -173,6 +174,14 @@ def test_disabled_statistics(
         for label in ("Ready", "Published", "Consumers"):
             assert f"<dt>{label}</dt><dd>\N{EN DASH}" in html
         wait_for_page(viewer, ("node", rabbit.node(0)), "Open files")
+        declare(api, "log", "stream")
+        assert cluster.retained().page((VHOST, "log"), first=None, at=None, count=1).end == 0
+        for name in ("log", "orders"):
+            response = viewer.get(f"/clusters/rabbit/queues/{VHOST}/{name}/history/")
+            assert response.status_code == 200
+        login = {"urls": rabbit.urls, "user": "guest", "password": "guest"}
+        with pytest.raises(ClusterUnavailable, match="Enter the AMQP addresses"):
+            adapters.connect(adapters.RABBITMQ, login).amqp_addresses()
         with amqp10_connection(rabbit.ports[0], VHOST):
             [row] = until(lambda: cluster.clients().connections(Query(vhost=VHOST)).rows, "it is listed")
             assert cluster.clients().client(row.id).connection == row
@@ -206,3 +215,22 @@ def test_a_partition_is_distinguished_from_a_node_that_is_down(
         pair.end(1, signal.SIGKILL)
         until(has_partitions, "only a node is down")
         assert [node.status for node in adapter.snapshot().nodes] == ["running", "down"]
+
+
+def test_a_policy_with_an_undefined_upstream_is_a_problem(api: Management, viewer: Client) -> None:
+    api.put(
+        "policies", VHOST, "f", body={"pattern": "^orders$", "definition": {"federation-upstream": "typo"}}
+    )
+    assert "All is well" not in wait_for_page(viewer, ("overview",), "links down: typo (health).")
+    wait_for_page(viewer, ("links",), "The policy f refers to this upstream")
+
+
+def test_the_delivery_rate_to_a_local_shovel_is_unknown(api: Management, cluster: Adapter) -> None:
+    declare(api, "in")
+    declare(api, "out")
+    value = {"src-queue": "in", "dest-queue": "out"}
+    for side in ("src", "dest"):
+        value |= {f"{side}-protocol": "local", f"{side}-uri": f"amqp:///{VHOST}"}
+    api.put("parameters", "shovel", VHOST, "local", body={"value": value})
+    until(lambda: cluster.queue(VHOST, "in").consumers, "the shovel consumes")
+    assert cluster.queue(VHOST, "in").deliver_rate is None

@@ -95,6 +95,7 @@ PATIENCE: Final = 40.0
 """Seconds for the list of queues. A busy node took 17 for ten thousand."""
 RESTARTS: Final = 3
 """How often a stream is restarted for another leader: while messages come in, it is a matter of luck."""
+DEFAULT_PORTS: Final = {"amqp": 5672, "amqp/ssl": 5671, "stream": 5552, "stream/ssl": 5551}
 _RETRY_FIRST: Final = 1.0
 _RETRY_MOST: Final = 30.0
 
@@ -298,22 +299,35 @@ class RabbitMQCluster(Cluster):
         """Open a stream, with an index if the stream protocol is reachable. Raises ``NotFound``."""
         settings = self._settings
         with understood():
-            listeners = self._management.get("overview", columns="listeners").get("listeners", [])
-            has_plugin = any(row["protocol"] in STREAM_LISTENERS for row in listeners)
+            overview = self._management.get("overview", columns="node,listeners")
+            listeners = _listeners(self._management, overview)
+            may_have_plugin = "listeners" not in overview or any(
+                row["protocol"] in STREAM_LISTENERS for row in listeners
+            )
             urls = stream_addresses(self.amqp_addresses(), listeners)
         if name.startswith(HISTORY_PREFIX):
             skips = Skips.TRACKING
         else:
-            skips = Skips.UNKNOWN if has_plugin else Skips.SINGLE_IS_TRACKING
+            skips = Skips.UNKNOWN if may_have_plugin else Skips.SINGLE_IS_TRACKING
         index = open_index(urls, settings.user, settings.password, vhost, name)
         return Stream(partial(self._open, vhost), name, index, skips)
 
     def amqp_addresses(self) -> tuple[str, ...]:
         if self._settings.amqp:
             return self._settings.amqp
-        overview = self._management.get("overview", columns="listeners")
+        overview = self._management.get("overview", columns="node,listeners")
         with understood():
-            return amqp_addresses(self._settings.urls, overview["listeners"])
+            listeners = _listeners(self._management, overview)
+            if "listeners" not in overview and not any(
+                row["protocol"].startswith("amqp") for row in listeners
+            ):
+                raise ClusterUnavailable(
+                    _(
+                        "RabbitMQ does not report its AMQP port, because statistics are disabled or the console's "
+                        "user lacks the monitoring tag. Enter the AMQP addresses in the cluster's settings."
+                    )
+                )
+            return amqp_addresses(self._settings.urls, listeners)
 
     def connector(
         self, but: str = "", vhost: str = "/", connection_name: str = ""
@@ -340,7 +354,7 @@ class RabbitMQCluster(Cluster):
                 overview = behind.get("overview", columns="node,listeners")
                 with understood():
                     node = overview["node"]
-                    listeners = [one for one in overview["listeners"] if one["node"] == node]
+                    listeners = [one for one in _listeners(behind, overview) if one["node"] == node]
                     found += amqp_addresses([url], listeners) if node != but else ()
         return found
 
@@ -464,6 +478,19 @@ class Known:
         """What is known of a queue, if that is still so; the age of its oldest message rises by itself."""
         known = self._queues.get(key)
         return known if known and self._marks[key] == mark and known.oldest_age is None else None
+
+
+def _listeners(management: Management, overview: Row) -> list[Row]:
+    """Return the overview's listeners. It has none without statistics; the default ports are then checked."""
+    if "listeners" in overview:
+        return list(overview["listeners"])
+    api = management.per_url()[0]  # the node that has just answered
+    listeners: list[Row] = []
+    for protocol, port in DEFAULT_PORTS.items():
+        with suppress(ClusterError):  # RabbitMQ answers 503 if it does not listen on the port.
+            api.get("health", "checks", "port-listener", str(port))
+            listeners.append({"node": overview.get("node"), "protocol": protocol, "port": port})
+    return listeners
 
 
 MOST: Final = 12

@@ -94,8 +94,8 @@ CONNECTIONS: Final = {"columns": "name,node,vhost", "disable_stats": "true"}
 """What is asked of ``/api/connections`` to count them: all that is cheap."""
 _MQTT_QOS_0: Final = "rabbit_mqtt_qos0_queue"
 """A queue type that passes messages straight to its subscriber. It stores none and reports no statistics."""
-_WORKING: Final = ("running", "idle", "flow", "syncing")
-"""States in which a queue takes and gives messages."""
+_WORKING: Final = ("running", "idle", "flow", "syncing", "live")
+"""States in which a queue accepts and delivers messages. Without statistics, RabbitMQ reports "live"."""
 _COUNTS: Final = {
     "published": "publish",
     "delivered": "deliver_get",
@@ -198,11 +198,15 @@ def _queue_rates(row: Row, *, has_uncounted_clients: bool) -> dict[str, float | 
     if "messages" not in row or not (stats or "messages_details" in row):
         return dict.fromkeys(_COUNTS.values())
     rates = {name: message_rate(stats, name) for name in _COUNTS.values()}
-    is_growing = (rate(row, "messages") or 0.0) > 0  # Dead-lettered messages are not counted either.
-    if not rates["publish"] and (is_growing or (has_uncounted_clients and not stats.get("publish"))):
+    # Dead-lettering and local shovels are not counted either, and have no connection that would reveal them.
+    growth = rate(row, "messages") or 0.0
+    is_refilled = bool(rates["deliver_get"]) and growth >= 0
+    if not rates["publish"] and (
+        growth > 0 or ((has_uncounted_clients or is_refilled) and not stats.get("publish"))
+    ):
         rates["publish"] = None
     has_counted_consumers = rates["deliver_get"] or stats.get("deliver") or stats.get("deliver_no_ack")
-    if has_uncounted_clients and row.get("consumers") and not has_counted_consumers:
+    if row.get("consumers") and not has_counted_consumers:
         rates |= dict.fromkeys(("deliver_get", "ack", "redeliver"))
     return rates
 

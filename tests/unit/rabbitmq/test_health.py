@@ -6,12 +6,15 @@ from typing import Any
 
 import pytest
 
+from brokers.adapters.base import ClusterUnavailable
 from brokers.adapters.health import Health, Partition, StoppedVhost
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
+from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.health import HealthChecks
 from brokers.adapters.rabbitmq.protocols import UncountedClients
 from brokers.adapters.rabbitmq.redaction import redact_error, redact_uris
 from brokers.adapters.rabbitmq.rows import parse_queue, parse_rates
+from brokers.adapters.rabbitmq.settings import RabbitSettings
 from brokers.shared import safe_http
 from tests.unit.rabbitmq import canned
 from tests.unit.rabbitmq.answers import classic, node, shop
@@ -131,11 +134,14 @@ def test_a_queue_without_statistics_has_unknown_values() -> None:
 @pytest.mark.parametrize(
     ("fields", "vhosts", "rates"),
     [
-        ({}, set(), (0.0, 0.0)),
-        ({}, {"other"}, (0.0, 0.0)),
+        ({"consumers": 0}, set(), (0.0, 0.0)),
+        ({"consumers": 0}, {"other"}, (0.0, 0.0)),
+        ({}, set(), (0.0, None)),  # The consumer may be a local shovel.
+        ({"message_stats": {"deliver": 3}}, set(), (0.0, 0.0)),
+        ({"message_stats": {"deliver_get_details": {"rate": 4.0}}}, set(), (None, 4.0)),
         ({}, {"/"}, (None, None)),
         ({"consumers": 0}, {"/"}, (None, 0.0)),
-        ({"messages_details": {"rate": 4.0}}, set(), (None, 0.0)),
+        ({"messages_details": {"rate": 4.0}}, set(), (None, None)),
         ({"message_stats": {"publish": 3, "deliver_get": 3}}, set(), (None, None)),
     ],
 )
@@ -162,3 +168,18 @@ def test_amqp_1_0_consumers_are_listed_without_the_sessions_endpoint() -> None:
         "",
         "unknown",
     )
+
+
+def test_an_mqtt_queue_without_statistics_has_a_leader() -> None:
+    row = {"vhost": "/", "name": "q", "type": "rabbit_mqtt_qos0_queue", "state": "live", "node": "rabbit@a"}
+    assert parse_queue(row).led
+
+
+def test_the_default_amqp_port_is_used_if_the_overview_has_no_listeners() -> None:
+    api = canned.Canned({"overview": {"node": "rabbit@a"}})
+    settings = RabbitSettings.parse({"urls": ["http://broker:15672"], "user": "ann", "password": "secret"})
+    cluster = RabbitMQCluster(settings, api.management)
+    with pytest.raises(ClusterUnavailable, match="Enter the AMQP addresses"):
+        cluster.amqp_addresses()
+    api.answers["health/checks/port-listener/5672"] = {"status": "ok"}
+    assert cluster.amqp_addresses() == ("amqp://broker:5672",)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from monitoring.alerting.wording import stored
+from monitoring.alerting.wording import sentence
 from monitoring.models import Rule
 from monitoring.rules.backlog import backlog
 
@@ -38,5 +38,5 @@ NOON = 1_800_014_400.0
     ],
 )  # fmt: skip
 def test_the_case_is_made_from_figures(values: dict[str, float], growth: float, said: str) -> None:
-    text = stored(Rule(), "payments", growth, backlog(values, growth, NOON))
+    text = sentence(Rule(), "payments", growth, backlog(values, growth, NOON))
     assert text.replace(" UTC", "") == f"payments: {said}."
