@@ -20,6 +20,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from brokers.supervisor.child import PROJECT_ROOT, end_with_parent
+from monitoring import heartbeats
 from tests.cluster.harness import Cluster, free_port
 from tests.missing import skip_loudly
 from tests.patience import PATIENCE, ReadinessTimeout
@@ -205,6 +206,8 @@ class Console:
                 database.execute(
                     "UPDATE monitoring_alert SET state = 'resolved', resolved = changed WHERE resolved IS NULL"
                 )
+                # Otherwise the overview reports that the evaluator of an earlier test has stopped.
+                database.execute("DELETE FROM monitoring_pulse WHERE name = ?", (heartbeats.EVALUATION,))
 
     def start(self) -> None:
         """Start the server and wait until it answers."""
