@@ -151,12 +151,12 @@ class Queue(rows.Queue):
         return max((lag for lag in lags if lag is not None), default=None)
 
     def with_counts(self, ready: int, consumers: int) -> Self:
-        """Return a copy with these counts. Its size is scaled from the statistics, and None if they have none."""
+        """Return a copy with these counts. Its size is unknown if the statistics describe other messages."""
         messages = ready + (self.unacked or 0)
-        size = None if messages else 0
-        if self.messages and self.bytes is not None:
-            size = self.bytes * messages // self.messages
-        return replace(self, ready=ready, messages=messages, bytes=size, consumers=consumers)
+        size = self.bytes if messages == self.messages else None
+        return replace(
+            self, ready=ready, messages=messages, bytes=size if messages else 0, consumers=consumers
+        )
 
     def without_counts(self) -> Self:
         """Return a copy whose message counts are unknown."""

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 from brokers.adapters.base import Queue
 from brokers.engine.control.definition_rows import Policy
 from brokers.engine.core.model import policies as model
-from brokers.engine.core.model.queue_settings import UNLIMITED, QueueSettings, settings
+from brokers.engine.core.model.queue_settings import UNLIMITED, Overflow, QueueSettings, settings
 
 MAX_NORMAL_PRIORITY: Final = 4
 """RabbitMQ 4 quorum queues treat higher priorities as "high" (rabbitmq.com/docs/quorum-queues#priorities)."""
@@ -61,6 +61,32 @@ def behavior_of(queue: Queue, definition: Mapping[str, object]) -> QueueBehavior
         Priorities(max_priority if isinstance(max_priority, int) else 0),
         "x-delivery-limit" in queue.arguments or "delivery-limit" in definition,
     )
+
+
+def strictest(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:
+    """Combine the possible behaviors of one queue into one that drops a message whenever any of them does."""
+    options = [behavior.settings for behavior in behaviors]
+    overflows = [option.overflow for option in options if option.bounded] or [options[0].overflow]
+    exchanges = [option.dead_letter_exchange for option in options]
+    combined = replace(
+        options[0],
+        ttl=lowest(option.ttl for option in options),
+        expires=lowest(option.expires for option in options),
+        max_length=lowest(option.max_length for option in options),
+        max_bytes=lowest(option.max_bytes for option in options),
+        delivery_limit=lowest(option.delivery_limit for option in options),
+        retention=min(option.retention for option in options),
+        retention_bytes=min(option.retention_bytes for option in options),
+        overflow=Overflow.DROP_HEAD if Overflow.DROP_HEAD in overflows else overflows[0],
+        dead_letter_exchange=None if None in exchanges else exchanges[0],
+    )
+    is_explicit = any(behavior.has_explicit_delivery_limit for behavior in behaviors)
+    return QueueBehavior(combined, behaviors[0].priorities, is_explicit)
+
+
+def lowest(limits: Iterable[int | None]) -> int | None:
+    """Return the lowest of ``limits``, where None means unlimited."""
+    return min((limit for limit in limits if limit is not None), default=None)
 
 
 def merged_definition(queue: Queue, policies: Sequence[Policy]) -> Mapping[str, object]:

@@ -74,7 +74,8 @@ class Topology(ABC):
     ) -> dict[QueueKey, QueueBehavior]:
         """Return the behavior of ``queues`` under the current policies and the ``extra`` ones.
 
-        Only the key, the type and the arguments of a queue are read, so it does not need to exist yet.
+        Only the key, the type and the arguments of a queue are read, so it does not need to exist yet. If it is
+        uncertain which policy applies, the result is the strictest of the possible behaviors.
         """
         policies = [*self.policies(), *extra]
         return {queue.key: behavior_of(queue, merged_definition(queue, policies)) for queue in queues}

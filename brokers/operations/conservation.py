@@ -6,19 +6,24 @@ limits, TTL, delivery limits and priorities are in this module only.
 
 from __future__ import annotations
 
+import time
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypedDict, final
 
 from brokers import models
-from brokers.adapters.base import Cluster, Queue
+from brokers.adapters.base import Cluster, Queue, QueueKey
 from brokers.adapters.queue_behavior import Priorities
 from brokers.adapters.topology import Overflow, QueueBehavior
 from brokers.operations.base import LongKind, Params
 from brokers.operations.risks import Risk
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
+
+STATISTICS_TIMEOUT_S: Final = 7.0
+"""Time that a preflight waits for the sizes of queues. RabbitMQ emits statistics every 5 s by default."""
+POLL_INTERVAL_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +63,21 @@ class Tally:
     """Messages that the destination is known to have received and not dropped; None if that cannot be read."""
     left_in_source: int = 0
     """Delivered messages that should have been removed from the source, but are still there."""
+    possible_cause: str = ""
+    """The setting that may have dropped messages, if a shortfall can also have a harmless explanation."""
+
+
+class Baseline(TypedDict):
+    """The state of a destination before a transfer, as JSON."""
+
+    time: float
+    """Seconds since the epoch."""
+    depth: int
+    bytes: int | None
+    term: int
+    counts: dict[str, int]
+    had_consumers: bool
+    """True if consumers were seen at any time since."""
 
 
 class MessageTransfer(LongKind):
@@ -123,10 +143,107 @@ def conversion_notice(messages: int) -> str:
     )
 
 
-def can_drop_on_arrival(transfer: Transfer) -> bool:
-    """Return True if the destination may confirm messages and still hold fewer, without any consumer."""
-    drops_head = transfer.behavior.settings.overflow is Overflow.DROP_HEAD and exceeded_limit(transfer)
-    return bool(drops_head or _ttl_risk(transfer) or _deduplication_risk(transfer))
+def recount_bounded(
+    cluster: Cluster,
+    queues: Sequence[Queue],
+    behaviors: Mapping[QueueKey, QueueBehavior],
+    *,
+    waits_for_sizes: bool = True,
+) -> list[Queue]:
+    """Return the existing ``queues``, with current counts for those that have a length limit.
+
+    Only the statistics have a queue's size. Where a limit depends on it, wait briefly until they match the count.
+    """
+
+    def lacks_size(queue: Queue) -> bool:
+        return (
+            queue.bytes is None
+            and bool(queue.messages)
+            and behaviors[queue.key].settings.max_bytes is not None
+        )
+
+    deadline = time.monotonic() + STATISTICS_TIMEOUT_S
+    with cluster.batch():
+        queues = [cluster.recount(queue) if behaviors[queue.key].is_bounded else queue for queue in queues]
+        while waits_for_sizes and any(map(lacks_size, queues)) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
+            queues = [
+                cluster.recount(cluster.queue(*queue.key)) if lacks_size(queue) else queue for queue in queues
+            ]
+    return queues
+
+
+def baseline_of(queue: Queue) -> Baseline:
+    """Return the baseline of a destination that has current counts. An unknown depth is stored as its minimum."""
+    return Baseline(
+        time=time.time(),
+        depth=_depth(queue) or 0,
+        bytes=queue.bytes,
+        term=queue.term,
+        counts=dict(queue.counts),
+        had_consumers=bool(queue.consumers),
+    )
+
+
+def note_consumers(baseline: Baseline, queue: Queue) -> Baseline:
+    """Return ``baseline`` updated with an observation of the destination during the transfer."""
+    return {**baseline, "had_consumers": baseline["had_consumers"] or bool(queue.consumers)}
+
+
+def count_retained(
+    transfer: Transfer, baseline: Baseline, *, is_upper_bound: bool = False, is_locked: bool = False
+) -> Tally:
+    """Compare the depth of a destination before and after it confirmed ``transfer.messages`` messages.
+
+    ``transfer`` has the counts and the behavior that the broker reports afterwards, so the result does not depend
+    on the preflight's prediction. ``is_upper_bound`` means that fewer messages may have been sent, ``is_locked``
+    that no client could connect. A shortfall is not reported if consumers or an unchanged TTL explain it.
+    """
+    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages or 0
+    name, depth = queue_name(*queue.key), _depth(queue)
+    conserved = Tally(name, sent, sent)
+    # A queue drops its oldest messages first, so those that it already held are part of the count.
+    shortfall = Tally(name, baseline["depth"] + sent, depth)
+    if not sent or (depth is not None and depth >= shortfall.expected) or _was_consumed(queue, baseline):
+        return conserved
+    before = replace(queue, messages=baseline["depth"], bytes=baseline["bytes"])
+    drops_head = behavior.settings.overflow is Overflow.DROP_HEAD
+    is_full = behavior.settings.max_length is not None and (depth or 0) >= behavior.settings.max_length
+    if is_full and drops_head and not is_upper_bound:
+        return shortfall
+    limit = exceeded_limit(replace(transfer, destination=before))
+    if limit and (drops_head or (is_full and not is_upper_bound)):
+        return replace(shortfall, possible_cause=limit)
+    if _deduplication_risk(transfer):
+        return replace(shortfall, possible_cause=_("deduplication"))
+    has_ttl_elapsed = behavior.ttl is not None and behavior.ttl <= 1000 * (time.time() - baseline["time"])
+    if has_ttl_elapsed and _ttl_risk(transfer):
+        return replace(shortfall, possible_cause=f"TTL: {behavior.ttl:,} ms")
+    if is_upper_bound or has_ttl_elapsed or behavior.settings.deduplication is not None:
+        return conserved
+    # RabbitMQ has no trace of an AMQP 1.0 consumer that has left, and it reports basic.get seconds late.
+    return shortfall if is_locked or _has_no_removals(queue, baseline) else conserved
+
+
+def _depth(queue: Queue) -> int | None:
+    return queue.messages if queue.type == "stream" else queue.ready
+
+
+def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
+    if queue.type == "stream":  # Reading a stream removes nothing.
+        return False
+    has_deliveries = queue.counts.get("delivered", 0) > baseline["counts"].get("delivered", 0)
+    return baseline["had_consumers"] or bool(queue.consumers) or has_deliveries
+
+
+def _has_no_removals(queue: Queue, baseline: Baseline) -> bool:
+    """Return True if counters prove that no message was delivered or expired. Only the embedded broker has them."""
+    # A new leader starts counting at zero, and a message that waits for a retry is not ready.
+    is_comparable = queue.term == baseline["term"] and queue.messages == queue.ready
+    return is_comparable and all(
+        counter in queue.counts and queue.counts[counter] == baseline["counts"].get(counter)
+        for counter in ("delivered", "expired")
+    )
 
 
 def reconcile(tally: Tally) -> Iterator[str]:
@@ -138,7 +255,13 @@ def reconcile(tally: Tally) -> Iterator[str]:
         )
     elif tally.arrived < tally.expected:
         values["missing"] = f"{tally.expected - tally.arrived:,}"
-        yield _("%(queue)s: %(missing)s of %(expected)s messages are missing.") % values
+        if tally.possible_cause:
+            yield _(
+                "%(queue)s: up to %(missing)s of %(expected)s messages are missing. The queue may have dropped "
+                "them (%(cause)s), but the counts cannot distinguish that from messages that were consumed."
+            ) % {**values, "cause": tally.possible_cause}
+        else:
+            yield _("%(queue)s: %(missing)s of %(expected)s messages are missing.") % values
     if tally.left_in_source:
         values["left"] = f"{tally.left_in_source:,}"
         yield _("%(queue)s still holds messages that were already delivered: %(left)s.") % values
@@ -168,6 +291,12 @@ def _length_risk(transfer: Transfer) -> str:
     if not limit:
         return ""
     if transfer.behavior.settings.overflow is Overflow.DROP_HEAD:
+        if limit.startswith("max-length-bytes") and None in (transfer.bytes, transfer.destination.bytes):
+            text = _(
+                "it drops the oldest messages over its limit (%s), and the total size of the messages is not known "
+                "in advance. Remove the limit or set overflow to reject-publish first."
+            )
+            return text % limit
         text = _(
             "the messages may exceed its limit (%s), and it then drops the oldest. Raise the limit first."
         )

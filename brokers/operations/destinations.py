@@ -13,11 +13,19 @@ from brokers.adapters.amqp10 import is_converted
 from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL, Query
 from brokers.adapters.messages import Message
-from brokers.adapters.topology import Binding, Overflow, Topology
-from brokers.operations.base import Params, refuse
-from brokers.operations.conservation import Tally, Transfer, preflight
+from brokers.adapters.topology import Binding, Topology
+from brokers.operations.base import Job, Params, refuse
+from brokers.operations.conservation import (
+    Baseline,
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    note_consumers,
+    preflight,
+    recount_bounded,
+)
 from brokers.operations.risks import Risk, risk_refusal
-from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 
 MAX_ROUTED_KEYS: Final = 20
@@ -172,8 +180,23 @@ class Destinations:
         self._params = params
         self._loads: Mapping[str, Load] = params.get("destinations", {})
         self._next_check = 0.0
+        self._baselines: dict[str, Baseline] = {}
 
-    def transfers(self) -> list[Transfer]:
+    def start(self, job: Job) -> None:
+        """Count the destinations before the first message is sent, or resume with the counts in the cursor."""
+        if "baselines" in job.cursor:
+            self._baselines = dict(job.cursor["baselines"])
+            return
+        queues = self._cluster.recount_all(self._existing_queues())
+        if job.cursor or job.unsure:  # The counts may include messages of this operation.
+            queues = [queue.without_counts() for queue in queues]
+        self._baselines = {queue.name: baseline_of(queue) for queue in queues}
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the entries that the cursor and the result must include."""
+        return {"baselines": dict(self._baselines)} if self._baselines else {}
+
+    def transfers(self, *, waits_for_sizes: bool = True) -> list[Transfer]:
         """Describe the whole selection, with the current settings and counts of the destinations."""
         queues = self._existing_queues()
         if not queues:
@@ -181,11 +204,11 @@ class Destinations:
         source = self._cluster.queue(self._params["vhost"], self._params["name"])
         behaviors = self._cluster.topology().behaviors([source, *queues])
         transfers, priorities = [], self._params["priorities"]
-        for queue in queues:
+        for queue in recount_bounded(self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes):
             load, behavior = self._loads[queue.name], behaviors[queue.key]
             transfers.append(
                 Transfer(
-                    self._recount(queue, load) if behavior.is_bounded else queue,
+                    queue,
                     behavior,
                     load["messages"],
                     load["bytes"],
@@ -204,33 +227,26 @@ class Destinations:
         started = time.monotonic()
         if started < self._next_check:
             return
-        transfers, handled = self.transfers(), count_handled()
+        # After the first check, the run's own messages keep the statistics out of date.
+        transfers, handled = self.transfers(waits_for_sizes=not self._next_check), count_handled()
+        for queue in (transfer.destination for transfer in transfers):
+            if queue.name in self._baselines:
+                self._baselines[queue.name] = note_consumers(self._baselines[queue.name], queue)
         risks = [risk for transfer in transfers for risk in preflight(_remainder(transfer, handled))]
         refuse(risk_refusal(risks, self._params))
         # Many destinations make a check slow, and the run must still get most of the time.
         now = time.monotonic()
         self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
 
-    def tallies(self, undelivered: int) -> Iterator[Tally]:
-        """Count the messages of each destination that may have dropped some after confirming them."""
-        is_loss_accepted = "loss" in (self._params.get("accept_risks") or ())
-        for transfer in self.transfers():
-            queue, settings = transfer.destination, transfer.behavior.settings
+    def tallies(self, result: Mapping[str, Any], undelivered: int) -> Iterator[Tally]:
+        """Count the messages that each destination retained. Any of them may lack all ``undelivered`` messages."""
+        transfers = self.transfers(waits_for_sizes=False)
+        queues = self._cluster.recount_all([transfer.destination for transfer in transfers])
+        for transfer, queue in zip(transfers, queues, strict=True):
             load = self._loads[queue.name]
-            # With consumers, a low count is no evidence of loss.
-            if queue.consumers or settings.stream or not load["is_exact"]:
-                continue
-            is_full = settings.max_length is not None and (queue.messages or 0) >= settings.max_length
-            is_limited_by_size = settings.max_bytes is not None and is_loss_accepted
-            if settings.overflow is Overflow.DROP_HEAD and (is_full or is_limited_by_size):
-                yield Tally(queue_name(*queue.key), load["messages"] - undelivered, queue.messages)
-
-    def _recount(self, queue: Queue, load: Load) -> Queue:
-        queue = self._cluster.recount(queue)
-        if queue.bytes is None and queue.messages is not None:
-            # The statistics do not include these messages yet, so assume that they resemble the selection.
-            return replace(queue, bytes=queue.messages * load["bytes"] // max(1, load["messages"]))
-        return queue
+            if baseline := result.get("baselines", {}).get(queue.name):
+                sent = replace(transfer, destination=queue, messages=max(0, load["messages"] - undelivered))
+                yield count_retained(sent, baseline, is_upper_bound=not load["is_exact"])
 
     def _existing_queues(self) -> list[Queue]:
         keys: list[QueueKey] = [(self._vhost, name) for name in self._loads]
@@ -250,7 +266,7 @@ def _remainder(transfer: Transfer, handled: int) -> Transfer:
     """Return a lower bound of the rest of ``transfer``: each handled message may have gone to its destination."""
     total, queue = transfer.messages or 0, transfer.destination
     messages = max(0, total - handled)
-    # Counts are unknown during a leader election, which is no reason to stop.
+    # Counts are unknown during a leader election, and sizes while messages arrive. Neither is a reason to stop.
     queue = replace(queue, messages=queue.messages or 0, bytes=queue.bytes or 0)
     size = (transfer.bytes or 0) * messages // max(1, total)
     return replace(transfer, destination=queue, messages=messages, bytes=size)

@@ -12,13 +12,13 @@ from brokers import models
 from brokers.adapters.base import Cluster, NotFound, Queue, Refused
 from brokers.adapters.content import Definitions
 from brokers.adapters.listing import ALL
-from brokers.adapters.rabbitmq.policies import FOREIGN, policy_of
+from brokers.adapters.rabbitmq.policies import policy_of
+from brokers.adapters.rabbitmq.policy_resolution import UNSUPPORTED_KEYS
 from brokers.adapters.shovels import PREFIX, lasting
 from brokers.adapters.topology import RESERVED_PREFIX, Binding, Policy, Topology
 from brokers.backups.difference import Names, difference, listed
 from brokers.operations import counted
 from brokers.operations.base import (
-    ADMINISTERS_CLUSTER,
     QUEUE,
     Impossible,
     Job,
@@ -45,6 +45,7 @@ from brokers.operations.move_plan import (
     refusal,
     takes_about,
     type_of,
+    with_known_counts,
 )
 from brokers.operations.move_run import (
     MoveRun,
@@ -75,7 +76,7 @@ class Move(MessageTransfer):
         Passage.of(cluster, job.params).close()
 
     def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
-        return count_arrivals(Passage.of(cluster, params), result)
+        return count_arrivals(Passage.of(cluster, params), params, result)
 
     def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
         return find_leftovers(Passage.of(cluster, params), result)
@@ -154,7 +155,7 @@ class MoveQueue(QueueKind, Move):
         if other is None:
             raise Impossible(_("There is no other cluster %s.") % params["to_cluster"])
         there = other.adapter()
-        queue = cluster.queue(params["vhost"], params["name"])
+        [queue] = with_known_counts(cluster, [cluster.queue(params["vhost"], params["name"])])
         refuse(refusal(queue))
         refuse(under_way(row, queue.vhost, queue.name) or under_way(other, fixed["to_vhost"], queue.name))
         fixed["inward"] = carrier(row, other) is other
@@ -236,7 +237,7 @@ class MoveVHost(Move):
 
     name: ClassVar[str] = "move-vhost"
     title = gettext_lazy("Move a virtual host to another cluster")
-    access = ADMINISTERS_CLUSTER
+    access = Access(reads=(CLUSTER,), administers=(CLUSTER,))
     parameters = takes(
         vhost=TEXT,
         to_cluster=TEXT,
@@ -513,7 +514,8 @@ def rows_of(cursor: Mapping[str, Any]) -> list[tuple[str, int | None, str]]:
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     """Those of a virtual host but for the console's own."""
-    return [queue for queue in cluster.snapshot().application_queues if queue.vhost == vhost]
+    queues = cluster.snapshot().application_queues
+    return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
 
 
 def _staying(queues: Iterable[Queue]) -> Iterator[str]:
@@ -550,7 +552,7 @@ def _passed_over(queues: Iterable[Queue], fitting: Definitions) -> Iterator[str]
     types = {row["name"]: row["arguments"].get("x-queue-type") for row in fitting["queues"]}
     found: dict[tuple[str | None, str], list[str]] = defaultdict(list)
     for queue in queues:
-        foreign = FOREIGN.get(types.get(queue.name, ""), frozenset())
+        foreign = UNSUPPORTED_KEYS.get(types.get(queue.name, ""), frozenset())
         if unfit := foreign.intersection(policies.get(queue.policy, ())):
             found[queue.policy, min(unfit)].append(queue.name)
     for (policy, setting), names in found.items():

@@ -167,8 +167,14 @@ class Users:
             yield text % some(self.publishers)
 
 
+def with_known_counts(cluster: Cluster, queues: Iterable[Queue]) -> list[Queue]:
+    """Return ``queues``, with current counts for those that are too new to have statistics."""
+    with cluster.batch():
+        return [cluster.recount(queue) if queue.led and queue.lacks_statistics else queue for queue in queues]
+
+
 def refusal(queue: Queue) -> str:
-    """Why a queue can't be moved; empty where it can."""
+    """Return the reason why a queue from ``with_known_counts`` cannot be moved, or ``""``."""
     if queue.is_internal:
         return _("The console itself uses this queue for its tasks.")
     if queue.type == "stream":

@@ -13,12 +13,18 @@ from brokers.adapters.shovels import Endpoint
 from brokers.adapters.topology import Overflow, Policy
 from brokers.operations import counted, move_way
 from brokers.operations.base import Params, Step
-from brokers.operations.conservation import Tally, Transfer, preflight
+from brokers.operations.conservation import (
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    note_consumers,
+    preflight,
+)
 from brokers.operations.inspection import Contents, alteration_risks
 from brokers.operations.move_plan import Users, has_exchange, shovels_of
 from brokers.operations.move_way import DELETED, MoveProgress, Passage, Way, outage
 from brokers.operations.risks import risk_refusal
-from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import joined
 
@@ -82,7 +88,8 @@ def describe_transfers(
             behavior,
             # An empty source can still receive messages, so the destination's settings matter for it too.
             1 if source.messages == 0 and not is_full else source.messages,
-            source.bytes,
+            # A shovel can stop after a number of messages but not of bytes, and later messages can have any size.
+            source.bytes if behavior.settings.rejects_publishes else None,
             sources[source.key],
             contents.known_priorities(sources[source.key]),
             requeues_rejected=True,
@@ -92,18 +99,12 @@ def describe_transfers(
     return transfers
 
 
-def free_capacity(transfer: Transfer, message_bytes: int | None) -> int | None:
-    """Return the number of messages that fit before the destination drops any, or None if it never does."""
-    settings, queue = transfer.behavior.settings, transfer.destination
-    if settings.overflow is not Overflow.DROP_HEAD:
+def free_capacity(transfer: Transfer) -> int | None:
+    """Return the number of messages that fit before ``max-length`` drops any, or None if it never does."""
+    settings = transfer.behavior.settings
+    if settings.overflow is not Overflow.DROP_HEAD or settings.max_length is None:
         return None
-    capacities = []
-    if settings.max_length is not None:
-        capacities.append(settings.max_length - (queue.messages or 0))
-    if settings.max_bytes is not None:
-        free_bytes = settings.max_bytes - (queue.bytes or 0)
-        capacities.append(free_bytes // message_bytes if message_bytes else min(1, free_bytes))
-    return min(capacities, default=None)
+    return settings.max_length - (transfer.destination.messages or 0)
 
 
 class MoveRun:
@@ -123,9 +124,8 @@ class MoveRun:
         self._failed: dict[str, str] = dict(cursor.get("failed", {}))
         self._outages: dict[str, Sequence[float]] = dict(cursor.get("outages", {}))
         self._baselines: dict[str, dict[str, Any]] = dict(cursor.get("baselines", {}))
-        self._message_bytes: dict[str, int] = dict(cursor.get("message_bytes", {}))
-        self._limits: dict[str, list[int | None]] = dict(cursor.get("limits", {}))
-        """The length limits of each destination at the time when its shovel was started."""
+        self._limits: dict[str, int | None] = dict(cursor.get("limits", {}))
+        """The ``max-length`` of each destination at the time when its shovel was started."""
 
     def steps(self) -> Generator[Step, None, dict[str, Any]]:
         """Yield a step per poll, and return the last cursor."""
@@ -167,7 +167,6 @@ class MoveRun:
             "failed": dict(self._failed),
             "outages": dict(self._outages),
             "baselines": dict(self._baselines),
-            "message_bytes": dict(self._message_bytes),
             "limits": dict(self._limits),
             "rows": _progress_rows(sources, users),
         }
@@ -188,25 +187,8 @@ class MoveRun:
                 continue
             # The destination is counted first, so that a message that moves in between is not counted twice.
             destination = passage.target.recount(destinations[source.name])
-            pairs.append(self._with_sizes(passage.source.recount(source), destination))
+            pairs.append((passage.source.recount(source), destination))
         return pairs
-
-    def _with_sizes(self, source: Queue, destination: Queue) -> tuple[Queue, Queue]:
-        """Estimate the sizes that the statistics do not report yet from the last known average."""
-        name, contents = source.name, Contents.of(self._params, source.name)
-        for size, count in ((source.bytes, source.messages), (destination.bytes, destination.messages)):
-            if size and count:
-                self._message_bytes[name] = max(1, size // count)
-                break
-        if contents.inspected:
-            self._message_bytes.setdefault(name, max(1, contents.bytes // contents.inspected))
-        source, destination = (
-            replace(queue, bytes=self._message_bytes.get(name, 0) * (queue.messages or 0))
-            if queue.bytes is None
-            else queue
-            for queue in (source, destination)
-        )
-        return source, destination
 
     def _check_connections(self, started: frozenset[str]) -> bool:
         """Fail the queues whose shovels cannot stay connected. Return whether all shovels are connected now."""
@@ -225,9 +207,11 @@ class MoveRun:
         self, pairs: Sequence[tuple[Queue, Queue]], started: frozenset[str]
     ) -> dict[str, Transfer]:
         """Fail the queues that have a risk that was not accepted, and return the transfers."""
-        # A running shovel's unacknowledged messages may be in the destination already.
         pairs = [
-            (_ready_only(source) if self._ways[source.name].name in started else source, destination)
+            (
+                _lower_bound(source, has_shovel=self._ways[source.name].name in started),
+                _lower_bound(destination, has_shovel=False),
+            )
             for source, destination in pairs
         ]
         transfers = describe_transfers(self._passage, self._params, pairs)
@@ -250,21 +234,15 @@ class MoveRun:
             destination = transfer.destination
             consumers = max(0, (source.consumers or 0) - (self._ways[name].name in started))
             total += consumers
-            can_expire = Contents.of(self._params, name).has_expiration or (
-                transfer.source is not None and transfer.source.ttl is not None
-            )
             baseline = self._baselines.get(name) or {
                 "backlog": source.ready or 0,
                 "acked": source.counts.get("acked", 0),
-                "present": destination.ready or 0,
-                "published": destination.counts.get("published", 0),
-                "delivered": destination.counts.get("delivered", 0),
-                "is_countable": not can_expire,
+                "destination": baseline_of(destination),
             }
             self._baselines[name] = {
                 **baseline,
                 "backlog": 0 if consumers else baseline["backlog"],
-                "is_countable": baseline["is_countable"] and not destination.consumers,
+                "destination": note_consumers(baseline["destination"], destination),
             }
         return total
 
@@ -277,23 +255,20 @@ class MoveRun:
         for source in sources:
             way, transfer = self._ways[source.name], transfers[source.name]
             # Publishers can fill the destination between two polls, so the shovel must stop on its own when full.
-            capacity = None if accepts_loss else free_capacity(transfer, self._message_bytes.get(source.name))
-            limits = [transfer.behavior.settings.max_length, transfer.behavior.settings.max_bytes]
+            capacity = None if accepts_loss else free_capacity(transfer)
+            limit = transfer.behavior.settings.max_length
             if way.name in started:
-                if capacity is not None and (
-                    capacity <= 0 or limits != self._limits.get(source.name, limits)
-                ):
+                if capacity is not None and (capacity <= 0 or limit != self._limits.get(source.name, limit)):
                     way.close()  # Its message count is out of date. The next poll starts it again if there is room.
                 continue
             if not source.ready or time.monotonic() > deadline:
                 continue
-            self._limits[source.name] = limits
+            self._limits[source.name] = limit
             if not started and not has_started:
                 self._passage.open()
             delivery_limit = transfer.source.settings.delivery_limit if transfer.source else None
             try:
-                # The preflight has found room for the ready messages, even if the estimate rounds down to none.
-                way.open(delivery_limit, None if capacity is None else max(1, capacity))
+                way.open(delivery_limit, capacity)
             except NotNow:
                 raise
             except (NotFound, Refused) as error:
@@ -303,9 +278,12 @@ class MoveRun:
         return has_started
 
 
-def _ready_only(queue: Queue) -> Queue:
-    ready = queue.ready or 0
-    return replace(queue, messages=ready, bytes=(queue.bytes or 0) * ready // (queue.messages or 1))
+def _lower_bound(queue: Queue, *, has_shovel: bool) -> Queue:
+    """Return the counts that are certain during a move. An unknown size must not stop a rejecting destination."""
+    # A running shovel's unacknowledged messages may be in the destination already.
+    if has_shovel and queue.messages != queue.ready:
+        return replace(queue, messages=queue.ready or 0, bytes=0)
+    return replace(queue, bytes=queue.bytes or 0)
 
 
 def _progress_rows(sources: Iterable[Queue], users: Users) -> list[list[object]]:
@@ -325,30 +303,28 @@ def _moved_queues(cluster: Cluster, vhost: str, result: Mapping[str, Any]) -> di
     return {queue.name: queue for queue in queues}
 
 
-def count_arrivals(passage: Passage, result: Mapping[str, Any]) -> Iterator[Tally]:
-    """Compare the growth of each destination with the number of messages that its shovel transferred.
-
-    The growth proves nothing if messages were consumed from the destination or could expire. Such queues rely on
-    the publisher confirms of the shovel and on the preflight.
-    """
+def count_arrivals(passage: Passage, params: Params, result: Mapping[str, Any]) -> Iterator[Tally]:
+    """Compare the growth of each destination with the number of messages that its shovel transferred."""
     sources = _moved_queues(passage.source, passage.origin, result)
-    for name, destination in _moved_queues(passage.target, passage.end, result).items():
-        baseline = result["baselines"][name]
-        was_consumed = (
-            destination.consumers or destination.counts.get("delivered", 0) != baseline["delivered"]
-        )
-        if was_consumed or not baseline["is_countable"] or destination.type == "stream":
-            continue
+    destinations = _moved_queues(passage.target, passage.end, result)
+    before = passage.source.topology().behaviors(list(sources.values()))
+    after = passage.target.topology().behaviors(list(destinations.values()))
+    for name, destination in destinations.items():
+        baseline, source = result["baselines"][name], before.get((passage.origin, name))
         # Other consumers add to the first counter, rejections and other publishers to the second.
         transferred = min(
             (sources[name].counts.get("acked", 0) if name in sources else 0) - baseline["acked"],
-            destination.counts.get("published", 0) - baseline["published"],
+            destination.counts.get("published", 0) - baseline["destination"]["counts"].get("published", 0),
         )
+        is_upper_bound = False
         # The counters are absent at first, and a leader change resets them.
         if transferred <= 0:
             transferred = 0 if name in result["failed"] else baseline["backlog"]
-        arrived = None if destination.ready is None else max(0, destination.ready - baseline["present"])
-        yield Tally(queue_name(*destination.key), transferred, arrived)
+            is_upper_bound = Contents.of(params, name).has_expiration or bool(
+                source and source.ttl is not None
+            )
+        transfer = Transfer(destination, after[destination.key], transferred, source=source)
+        yield count_retained(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
 
 
 def find_leftovers(passage: Passage, result: Mapping[str, Any]) -> Iterator[str]:

@@ -140,7 +140,7 @@ class Purge(SeveralKind):
             % {
                 "count": f"{ready:,}",
                 "where": called(queues),
-                "size": size(sum(queue.bytes or 0 for queue in queues)),
+                "size": _total_size(queues),
             },
             _("The queues, their bindings and their consumers stay.")
             if len(queues) > 1
@@ -246,7 +246,7 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
         ) % {
             "where": called(queues),
             "count": f"{messages:,}",
-            "size": size(sum(queue.bytes or 0 for queue in queues)),
+            "size": _total_size(queues),
         }
     if len(queues) == 1:
         queue = queues[0]
@@ -259,6 +259,12 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
             ) % {"count": f"{bindings:,}"}
     if "replay" not in cluster.refusals and (not (chosen := cluster.histories()) or _kept(chosen, queues)):
         yield _("Its history goes with it: nothing of it can be replayed afterwards.")
+
+
+def _total_size(queues: Sequence[Queue]) -> str:
+    """Format the size of the counted messages, which is unknown while the statistics lag behind the count."""
+    is_known = all(queue.bytes is not None for queue in queues if queue.messages)
+    return size(sum(queue.bytes or 0 for queue in queues)) if is_known else _("size unknown")
 
 
 def _kept(histories: Histories, queues: Sequence[Queue]) -> bool:

@@ -162,7 +162,7 @@ class Redrive(QueueKind, MessageTransfer):
         expected = params["count"] - sum(result["kept"].values())
         yield Tally(self.target(params), expected, result["done"])
         undelivered = max(0, params["count"] - result["done"])
-        yield from Destinations(cluster, params["vhost"], params).tallies(undelivered)
+        yield from Destinations(cluster, params["vhost"], params).tallies(result, undelivered)
 
     def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
         yield from _kept_problems(params, result)
@@ -181,6 +181,7 @@ class Redrive(QueueKind, MessageTransfer):
         counts = RedriveCounts(job.cursor, params.get("watch", params["until"]))
         counts.resume(job)
         destinations = Destinations(cluster, params["vhost"], params)
+        destinations.start(job)
         limit = params.get("stop_after")
         if job.unsure:
             # Of what was under way nothing is known but how many messages it can have been, whatever the rate was.
@@ -210,7 +211,7 @@ class Redrive(QueueKind, MessageTransfer):
             counts.came_back += done.came_back
             counts.watched = max(counts.watched, done.watched)
             elsewhere.add(done.reached)
-            cursor = {**counts.as_json(), **elsewhere.as_json()}
+            cursor = {**counts.as_json(), **elsewhere.as_json(), **destinations.as_json()}
             yield Step(
                 cursor, counts.handled, params["count"], done.count, _("%s sent on") % f"{counts.done:,}"
             )
@@ -239,6 +240,7 @@ class Redrive(QueueKind, MessageTransfer):
                     break
             counts.came_back += back
         found = self.so_far({**counts.as_json(), **elsewhere.as_json(), "all": params["count"]})
+        found |= destinations.as_json()
         return found | {"died": _death(letters, queue[0], came_back_to(params, found), params["run"])}
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:

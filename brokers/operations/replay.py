@@ -288,17 +288,21 @@ class ReplayKind(QueueKind, MessageTransfer):
         if handled < expected and _skips_only_tracking_entries(cluster, params, result):
             expected = handled
         yield Tally(self.target(params), expected, result["published"])
-        yield from _destinations(cluster, params).tallies(max(0, params["count"] - result["published"]))
+        yield from _destinations(cluster, params).tallies(
+            result, max(0, params["count"] - result["published"])
+        )
 
     def steps(self, cluster: Cluster, job: Job) -> Generator[Step, None, dict[str, Any]]:
         course, destinations = _Course(cluster, job), _destinations(cluster, job.params)
+        destinations.start(job)
         try:
             while True:
                 destinations.recheck(course.count_handled)
                 course.look()
-                yield course.step()
+                step = course.step()
+                yield replace(step, cursor={**step.cursor, **destinations.as_json()})
                 if course.over:
-                    return course.result()
+                    return {**course.result(), **destinations.as_json()}
                 time.sleep(LOOK)
         finally:
             course.leave()

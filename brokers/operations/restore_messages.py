@@ -15,7 +15,14 @@ from brokers.backups.filling import RestoredQueue
 from brokers.backups.parts import clipped
 from brokers.backups.reader import BackupReader
 from brokers.backups.required_definitions import queue_of, saved_arguments
-from brokers.operations.conservation import Tally, Transfer, can_drop_on_arrival, preflight
+from brokers.operations.conservation import (
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    preflight,
+    recount_bounded,
+)
 from brokers.shared.naming import queue_name
 
 MAX_SCANNED_BYTES: Final = 128 << 20
@@ -34,12 +41,12 @@ def transfers_of(
     policies = policies_in(created)
     behaviors = cluster.topology().behaviors(list(queues.values()), policies)
     sources = _source_behaviors(cluster, archive.definitions(), targets)
+    filled = [existing[key] for key in existing.keys() & {target.key for target in targets}]
+    queues |= {queue.key: queue for queue in recount_bounded(cluster, filled, behaviors)}
     budget = MAX_SCANNED_BYTES
     for target in targets:
         saved, key = target.saved, (target.key[0], target.key[1])
         queue, behavior, source = queues[key], behaviors[key], sources[saved.vhost, saved.name]
-        if key in existing and behavior.is_bounded:
-            queue = cluster.recount(queue)
         priorities = None
         if behavior.priorities not in (source.priorities, Priorities()):
             budget -= sum(part.raw for part in saved.parts)
@@ -62,12 +69,8 @@ def _affected_by_policies(
         )
         # Counting needs a connection per queue, so it is done only where the count can matter.
         if unknown.source != unknown.behavior and any(preflight(unknown)):
-            current = cluster.recount(queue)
+            [current] = recount_bounded(cluster, [cluster.recount(queue)], after)
             yield replace(unknown, messages=current.messages, bytes=current.bytes)
-
-
-def _depth(queue: Queue) -> int:
-    return (queue.messages if queue.type == "stream" else queue.ready) or 0
 
 
 def _source_behaviors(
@@ -92,14 +95,18 @@ def _priorities(archive: BackupReader, target: RestoredQueue) -> frozenset[int |
     return priorities_in(clipped(blocks, *target.stretch))
 
 
-def _behaviors(
+def _current_queues(
     cluster: Cluster, targets: Sequence[RestoredQueue], present: Definitions
-) -> dict[SourceKey, tuple[Queue, QueueBehavior]]:
-    """Return the target queues that the definitions ``present`` list. A snapshot may not have new queues yet."""
+) -> dict[SourceKey, Queue]:
+    """Count the target queues that the definitions ``present`` list. A snapshot may not have new queues yet."""
     keys = {target.key for target in targets}
-    queues = [queue for queue in map(queue_of, present.get("queues", ())) if queue.key in keys]
-    behaviors = cluster.topology().behaviors(queues)
-    return {queue.key: (queue, behaviors[queue.key]) for queue in queues}
+    listed = {queue.key: queue for queue in cluster.snapshot().queues}
+    queues = [
+        listed.get(queue.key, queue)
+        for queue in map(queue_of, present.get("queues", ()))
+        if queue.key in keys
+    ]
+    return {queue.key: queue for queue in cluster.recount_all(queues)}
 
 
 def counts_before(
@@ -109,17 +116,13 @@ def counts_before(
 
     ``missing`` has the labels of the definitions that could not be created.
     """
-    behaviors = _behaviors(cluster, targets, present)
+    queues = _current_queues(cluster, targets, present)
     records = []
     for target in targets:
-        before = 0
-        if target.key in behaviors:
-            queue, behavior = behaviors[target.key]
-            if can_drop_on_arrival(Transfer(queue, behavior, None)):
-                before = _depth(cluster.recount(queue))
+        baseline = baseline_of(queues[target.key]) if target.key in queues else None
         section = "exchanges" if target.saved.delayed else "queues"
         is_missing = label_of(section, {"vhost": target.key[0], "name": target.key[1]}) in missing
-        records.append({"before": before, "written": 0, "refused": 0, "skipped": is_missing})
+        records.append({"baseline": baseline, "written": 0, "refused": 0, "skipped": is_missing})
     return records
 
 
@@ -130,43 +133,21 @@ def tallies_of(
     records: Sequence[Mapping[str, Any]],
 ) -> Iterator[Tally]:
     """Read the final counts of ``targets``, given the backup's ``definitions`` and the ``records`` of the run."""
-    behaviors = _behaviors(cluster, targets, cluster.content().definitions()[1])
+    queues = _current_queues(cluster, targets, cluster.content().definitions()[1])
+    behaviors = cluster.topology().behaviors(list(queues.values()))
     sources = _source_behaviors(cluster, definitions, targets)
     for target, record in zip(targets, records, strict=True):
         saved, written = target.saved, record["written"]
         expected = written + record["refused"]
         if target.stretch == (0, FOREVER) or record["skipped"]:
             expected = saved.within(*target.stretch)
-        arrived: int | None = written
+        tally = Tally(queue_name(*target.key[:2]), expected, written)
         if written and not saved.delayed:
-            source = sources[saved.vhost, saved.name]
-            arrived = (
-                _retained(cluster, *behaviors[target.key], source, record, saved.bytes)
-                if target.key in behaviors
-                else 0
-            )
-        if arrived is not None and arrived < written:
-            # A queue drops its oldest messages first, so those that it already held are part of the count.
-            expected, arrived = expected + record["before"], arrived + record["before"]
-        yield Tally(queue_name(*target.key[:2]), expected, arrived)
-
-
-def _retained(
-    cluster: Cluster,
-    queue: Queue,
-    behavior: QueueBehavior,
-    source: QueueBehavior,
-    record: Mapping[str, Any],
-    size: int,
-) -> int | None:
-    """Return the number of confirmed messages less those that the queue dropped, or None if that is unknown."""
-    before, written = int(record["before"]), int(record["written"])
-    destination = replace(queue, messages=before, bytes=None if before else 0)
-    if not can_drop_on_arrival(Transfer(destination, behavior, written, size, source)):
-        return written  # the queue's length says nothing: clients may have consumed any number of messages
-    current = cluster.recount(queue)
-    if current.messages is None:
-        return None
-    if _depth(current) >= before + written:
-        return written
-    return None if current.consumers and not behavior.settings.stream else _depth(current) - before
+            if (queue := queues.get(target.key)) is None:
+                tally = replace(tally, arrived=0)
+            elif baseline := record.get("baseline"):
+                source = sources[saved.vhost, saved.name]
+                transfer = Transfer(queue, behaviors[queue.key], written, saved.bytes, source)
+                retained = count_retained(transfer, baseline)
+                tally = replace(retained, expected=retained.expected + expected - written)
+        yield tally

@@ -13,7 +13,7 @@ import re
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 from hashlib import sha256
 from typing import Any, ClassVar, Final
@@ -24,13 +24,13 @@ from brokers import models
 from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import Cluster, ClusterError, NotFound, NotNow, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL
-from brokers.adapters.rabbitmq.policies import FOREIGN, set_by
+from brokers.adapters.rabbitmq.policies import set_by
+from brokers.adapters.rabbitmq.policy_resolution import UNSUPPORTED_KEYS
 from brokers.adapters.shovels import PREFIX, Endpoint, ShovelRoute
 from brokers.adapters.topology import Binding, Exchange, Policy
 from brokers.operations import bulk, counted, move_plan
 from brokers.operations.base import (
     LATER,
-    WRITES_CLUSTER,
     Impossible,
     Job,
     Params,
@@ -39,7 +39,15 @@ from brokers.operations.base import (
     refuse,
 )
 from brokers.operations.bulk import called, keys_of
-from brokers.operations.conservation import MessageTransfer, Tally, Transfer, exceeded_limit, preflight
+from brokers.operations.conservation import (
+    MessageTransfer,
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    exceeded_limit,
+    preflight,
+)
 from brokers.operations.inspection import (
     Contents,
     alteration_risks,
@@ -52,14 +60,17 @@ from brokers.operations.inspection import (
 from brokers.operations.move_plan import (
     Users,
     clients_reaching,
+    newly_limited,
     planned_queue,
     queue_limit_refusal,
     shovels_of,
+    with_known_counts,
 )
 from brokers.operations.move_way import under_way
 from brokers.operations.parameters import KEYS, takes
 from brokers.operations.placement import example, some
 from brokers.operations.risks import ACCEPT_RISKS, Risk, risk_refusal
+from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_lazy, gettext_noop
@@ -107,13 +118,16 @@ class ToQuorum(MessageTransfer):
 
     name: ClassVar[str] = "to-quorum"
     title = gettext_lazy("Change the type to quorum")
-    access = WRITES_CLUSTER
+    access = Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))  # The plan inspects messages.
     parameters = takes(queues=KEYS, accept_risks=ACCEPT_RISKS)
     unit = ""
     goes_on = True  # whom it keeps out is kept out until somebody lets them in
 
     def target(self, params: Params) -> str:
         return called([Queue(*key) for key in keys_of(params)])
+
+    def queues(self, params: Params) -> Sequence[QueueKey]:
+        return keys_of(params)
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Mapping[str, Any]) -> Plan:
         keys = keys_of(params)
@@ -123,6 +137,8 @@ class ToQuorum(MessageTransfer):
         known = {queue.key: queue for queue in cluster.snapshot().queues if queue.vhost == vhost}
         if missing := [key for key in keys if key not in known and (vhost, between(key[1])) not in known]:
             raise NotFound(_("There is no queue %s (any more).") % example([Queue(*key) for key in missing]))
+        selected = with_known_counts(cluster, [known[key] for key in keys if key in known])
+        known |= {queue.key: queue for queue in selected}
         policies = cluster.topology().policies(vhost)
         shovels = _local_endpoints(cluster, vhost)
         staying = {
@@ -182,6 +198,7 @@ class ToQuorum(MessageTransfer):
             for key, why in staying.items()
         ]
         warnings += _differences(cluster, moving, known.values(), policies)
+        warnings += newly_limited(moving, {queue.name: "quorum" for queue in moving})
         if names := uninspected(contents):
             text = _(
                 "Not all messages of %s could be inspected safely. They are inspected after the clients have been "
@@ -230,8 +247,7 @@ class ToQuorum(MessageTransfer):
 
     def tallies(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[Tally]:
         # These counts were read from the queues while clients were locked out. Later ones would include traffic.
-        vhost = keys_of(params)[0][0]
-        return [Tally(queue_name(vhost, name), *counts) for name, counts in result["counts"].items()]
+        return [Tally(**tally) for tally in result["counts"].values()]
 
     def other_problems(self, cluster: Cluster, params: Params, result: Mapping[str, Any]) -> Iterable[str]:
         for place in _places(cluster, params):
@@ -540,22 +556,24 @@ def _convert(
     transfers = _transfers(cluster, queues, contents)
     risks = [risk for transfer in transfers for risk in preflight(transfer)]
     refuse(risk_refusal([*risks, *_alteration_risks(cluster, queues, contents)], params))
-    expiring = {name for name, entry in contents.items() if entry.has_expiration} | {
-        name
-        for (_vhost, name), behavior in cluster.topology().behaviors(queues).items()
-        if behavior.ttl is not None
-    }
+    sources = cluster.topology().behaviors(queues)
     for place in places:
-        expected, transferred = place.count(client), 0
+        key = vhost, place.name
+        expected, transferred, baseline = place.count(client), 0, baseline_of(Queue(*key))
         for count in place.change(client, is_local=is_local):
             transferred += count
             yield _("%(name)s: %(messages)s carried") % {
                 "name": place.name,
                 "messages": counted.messages(transferred),
             }
-        # Messages that would have expired in the classic queue as well are not missing.
-        if place.name not in expiring:
-            cursor["counts"] = {**cursor["counts"], place.name: [expected, client.count(place.name)[0]]}
+        queue = Queue(*key, arguments=cluster.queue(*key).arguments).with_counts(*client.count(place.name))
+        entry, source = contents.get(place.name, Contents()), sources.get(key)
+        size = entry.bytes if entry.inspected >= expected else None
+        transfer = Transfer(queue, cluster.topology().behaviors([queue])[key], expected, size, source)
+        # The age of the messages is unknown, so any TTL can expire some before they leave the classic queue.
+        can_expire = entry.has_expiration or (source is not None and source.ttl is not None)
+        tally = count_retained(transfer, baseline, is_upper_bound=can_expire, is_locked=True)
+        cursor["counts"] = {**cursor["counts"], place.name: asdict(tally)}
         cursor["done"] += 1
         yield place.name
 
@@ -686,7 +704,7 @@ def _by_policies(moving: Iterable[Queue], policies: Iterable[Policy]) -> Iterato
     new: dict[str, list[str]] = {}
     for queue in moving:
         now, then = (set_by(policies, queue.name, type_) for type_ in ("classic", "quorum"))
-        for name in now.keys() - then.keys() - FOREIGN["quorum"]:
+        for name in now.keys() - then.keys() - UNSUPPORTED_KEYS["quorum"]:
             lost.setdefault(name, []).append(queue.name)
         for name, value in then.items():
             if value != now.get(name):

@@ -243,7 +243,7 @@ def test_a_conversion_without_local_shovels_keeps_the_order(
     monkeypatch.setattr(RabbitMQShovels, "supports_local", lambda self: False)
     shop.fill([1, 3] * 600, **{"x-single-active-consumer": True})
     operation = to_the_end(shop.order("to-quorum"))
-    assert list(operation.result["counts"].values()) == [[1200, 1200]]
+    assert operation.result["counts"][QUEUE]["arrived"] == 1200
     assert shop.bodies() == list(range(1200))
 
 

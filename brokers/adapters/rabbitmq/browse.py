@@ -9,20 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import reduce
-from itertools import product
 from typing import Final, Literal
 
 from brokers.adapters.base import NotNow, Queue, Refused
 from brokers.adapters.messages import BrowseRefused
+from brokers.adapters.queue_behavior import lowest
 from brokers.adapters.rabbitmq.management import Management, understood
-from brokers.adapters.rabbitmq.model import Row, build, table
-from brokers.adapters.rabbitmq.policies import FOREIGN
+from brokers.adapters.rabbitmq.model import Row, table
+from brokers.adapters.rabbitmq.policies import policy_of
+from brokers.adapters.rabbitmq.policy_resolution import possible_definitions
 from brokers.adapters.rabbitmq.refusals import STREAM
 from brokers.adapters.rabbitmq.releases import LIMITS_DELIVERIES, version_of
 from brokers.adapters.rabbitmq.topology import LEAN, RabbitMQTopology
 from brokers.adapters.topology import Overflow
 from brokers.engine.core.model.queue_settings import DELIVERY_LIMIT
-from brokers.engine.core.model.setting_sources import candidates
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import joined
 
@@ -62,10 +62,14 @@ def check_browsable(management: Management, queue: Row, method: Method) -> int |
     return _check_delivery_limit(management, queue) if queue_type == "quorum" else None
 
 
-def _drops_head(management: Management, row: Row) -> bool:
-    queue = Queue(
+def _queue_of(row: Row) -> Queue:
+    return Queue(
         row["vhost"], row["name"], row.get("type") or "classic", arguments=table(row.get("arguments"))
     )
+
+
+def _drops_head(management: Management, row: Row) -> bool:
+    queue = _queue_of(row)
     settings = RabbitMQTopology(management).behaviors([queue])[queue.key].settings
     return settings.bounded and settings.overflow is Overflow.DROP_HEAD
 
@@ -74,13 +78,14 @@ def _check_delivery_limit(management: Management, queue: Row) -> int | None:
     vhost, name = queue["vhost"], queue["name"]
     version = version_of(management.get("overview", columns="rabbitmq_version")["rabbitmq_version"])
     policies, operator_policies = (management.get(kind, vhost) for kind in ("policies", "operator-policies"))
-    limit = delivery_limit(queue, policies, operator_policies, version)
+    report = management.get("queues", vhost, name, **LEAN)
+    limit = delivery_limit(queue, policies, operator_policies, version, report)
     if limit is not None and _is_unsafe(limit):
         raise _limit_refusal(queue, operator_policies, version, limit)
     # Without statistics, RabbitMQ 4 reports how it resolves the policies now. With them, it reports the limit that
     # the queue's leader enforced some seconds ago, which stays behind if the queue missed a policy change.
-    reported = [row.get("delivery_limit") for row in (queue, management.get("queues", vhost, name, **LEAN))]
-    limit = _lowest([limit, *(value for value in reported if isinstance(value, int) and value >= 0)])
+    reported = [row.get("delivery_limit") for row in (queue, report)]
+    limit = lowest([limit, *(value for value in reported if isinstance(value, int) and value >= 0)])
     if _is_unsafe(limit):
         text = _(
             "Queue %(name)s still reports a delivery limit of %(limit)s. Try again in a few seconds. If this "
@@ -115,31 +120,23 @@ def _limit_refusal(
 
 
 def delivery_limit(
-    queue: Row, policies: Iterable[Row], operator_policies: Iterable[Row], version: tuple[int, ...]
+    queue: Row,
+    policies: Iterable[Row],
+    operator_policies: Iterable[Row],
+    version: tuple[int, ...],
+    report: Row | None = None,
 ) -> int | None:
     """Return the lowest delivery limit that the policies and the argument can give a quorum queue, or None."""
     argument = table(queue.get("arguments")).get("x-delivery-limit")
-    pairs = product(_policy_limits(queue, policies), _policy_limits(queue, operator_policies))
-    return _lowest(_resolve((*pair, argument), version) for pair in pairs)
-
-
-def _policy_limits(queue: Row, policies: Iterable[Row]) -> list[object]:
-    """Return the ``delivery-limit`` of each policy that may be in effect; None stands for no value.
-
-    RabbitMQ picks any one of the policies with the highest priority. Depending on the release, it skips a policy
-    that has a key which quorum queues do not support.
-    """
-    policies = list(policies)
-    supported = [row for row in policies if FOREIGN["quorum"].isdisjoint(table(row.get("definition")))]
-    limits: list[object] = []
-    for rows in (policies, supported):
-        model = build(queue["vhost"], queues=[queue], policies=rows)
-        matching = [
-            match.policy for match in candidates(model.policies.values(), model.queues[queue["name"]])
-        ]
-        highest = [policy for policy in matching if policy.priority == matching[0].priority]
-        limits += [policy.definition.get("delivery-limit") for policy in highest] or [None]
-    return limits
+    candidates = [
+        policy_of({**row, "vhost": queue["vhost"]}, operator=is_operator)
+        for is_operator, rows in ((False, policies), (True, operator_policies))
+        for row in rows
+    ]
+    return lowest(
+        _resolve((policy.get("delivery-limit"), operator.get("delivery-limit"), argument), version)
+        for policy, operator in possible_definitions(_queue_of(queue), candidates, version, report)
+    )
 
 
 def _resolve(values: Iterable[object], version: tuple[int, ...]) -> int | None:
@@ -148,10 +145,6 @@ def _resolve(values: Iterable[object], version: tuple[int, ...]) -> int | None:
         return max(0, min(limits)) if limits else None  # the first requeue exceeds a negative limit
     limit = reduce(lambda a, b: max(a, b) if min(a, b) < 0 else min(a, b), limits or [DELIVERY_LIMIT])
     return None if limit < 0 else limit
-
-
-def _lowest(limits: Iterable[int | None]) -> int | None:
-    return min((limit for limit in limits if limit is not None), default=None)
 
 
 def _is_unsafe(limit: int | None) -> bool:

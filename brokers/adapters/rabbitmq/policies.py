@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.base import Queue
-from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of
-from brokers.adapters.rabbitmq.definitions import MIRRORING
+from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of, strictest
 from brokers.adapters.rabbitmq.model import Row, build, by_vhost, table
+from brokers.adapters.rabbitmq.policy_resolution import UNSUPPORTED_KEYS, Definition, possible_definitions
 from brokers.adapters.rabbitmq.releases import LIMITS_DELIVERIES, TWO_TIER_PRIORITIES, version_of
 from brokers.adapters.topology import Candidate, InForce, Overflow, Policy, Setting
 from brokers.engine.core.model.policies import Policy as Modelled
@@ -20,24 +20,6 @@ from brokers.engine.core.model.setting_sources import Origin, candidates, settin
 
 DEFAULTS: Final = ("overflow",)
 """Settings without anybody's word that hold in RabbitMQ as well as in the model."""
-_OF_CLASSIC: Final = MIRRORING | {
-    "max-priority",
-    "queue-master-locator",
-    "queue-mode",
-    "single-active-consumer",
-}
-_OF_QUORUM: Final = frozenset({"dead-letter-strategy", "delivery-limit", "target-group-size"})
-_OF_STREAMS: Final = frozenset({"initial-cluster-size", "max-age", "stream-max-segment-size-bytes"})
-_NOT_OF_STREAMS: Final = {
-    *("dead-letter-exchange", "dead-letter-routing-key", "expires", "max-in-memory-bytes"),
-    *("max-in-memory-length", "max-length", "message-ttl", "overflow"),
-}
-FOREIGN: Final[Mapping[str, frozenset[str]]] = {
-    "classic": _OF_QUORUM | _OF_STREAMS,
-    "quorum": _OF_CLASSIC | _OF_STREAMS,
-    "stream": _OF_CLASSIC | _OF_QUORUM | _NOT_OF_STREAMS,
-}
-"""By type of queue, the settings for any of which RabbitMQ passes a whole policy over."""
 
 
 def policy_of(row: Row, *, operator: bool = False, queues: int = 0, exchanges: int = 0) -> Policy:
@@ -77,13 +59,28 @@ def set_by(policies: Iterable[Policy], name: str, type_: str) -> dict[str, objec
     return merged(*(effective(some, name, *kinds_of(type_)) for some in found))
 
 
-def behavior_in(version: str, queue: Queue, policies: Iterable[Policy]) -> QueueBehavior:
-    """Return the behavior of ``queue`` in a RabbitMQ release, given the policies of all virtual hosts."""
-    definition = set_by(
-        [policy for policy in policies if policy.vhost == queue.vhost], queue.name, queue.type
+def behavior_in(
+    version: str,
+    queue: Queue,
+    policies: Iterable[Policy],
+    report: Row | None = None,
+    planned: Sequence[Policy] = (),
+) -> QueueBehavior:
+    """Return the strictest behavior that ``queue`` may have in a RabbitMQ release. See ``possible_definitions``."""
+    release = version_of(version)
+    definitions = (
+        merged(*(Modelled("", "", definition=definition) for definition in pair))
+        for pair in possible_definitions(queue, policies, release, report, planned)
     )
+    return strictest([_behavior_under(definition, queue, release) for definition in definitions])
+
+
+def _behavior_under(definition: Definition, queue: Queue, release: tuple[int, ...]) -> QueueBehavior:
+    if queue.type == "quorum" and "overflow" in definition:
+        # Unlike in a classic queue, the policy takes precedence over the argument.
+        queue = replace(queue, arguments={**queue.arguments, "x-overflow": definition["overflow"]})
     behavior = behavior_of(queue, definition)
-    settings, release = behavior.settings, version_of(version)
+    settings = behavior.settings
     if queue.type != "quorum":
         return replace(behavior, settings=replace(settings, delivery_limit=None))
     if release < LIMITS_DELIVERIES and not behavior.has_explicit_delivery_limit:
@@ -97,7 +94,7 @@ def behavior_in(version: str, queue: Queue, policies: Iterable[Policy]) -> Queue
 
 
 def _fits(definition: Iterable[str], type_: str) -> bool:
-    return FOREIGN.get(type_, frozenset()).isdisjoint(definition)
+    return UNSUPPORTED_KEYS.get(type_, frozenset()).isdisjoint(definition)
 
 
 def _fitting(rows: Iterable[Row], type_: str, named: str | None) -> list[Row]:

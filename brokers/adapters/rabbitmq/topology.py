@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 from uuid import uuid4
@@ -25,6 +26,8 @@ from brokers.shared.translatable import gettext as _
 
 LEAN: Final = {"disable_stats": "true"}
 """Queues without their statistics: a list of thousands costs RabbitMQ little then."""
+MAX_SINGLE_LOOKUPS: Final = 20
+"""With more queues, one list per virtual host is cheaper than a request for each queue."""
 RESERVED: Final = "amq."
 _EMBEDDED: Final = frozenset(f"x-{name}" for name in EMBEDDED)
 UNFIT: Final[Mapping[str, frozenset[str]]] = {
@@ -154,9 +157,26 @@ class RabbitMQTopology(Topology):
         policies = [
             *(policy_of(row) for row in self._api.get("policies")),
             *(policy_of(row, operator=True) for row in self._api.get("operator-policies")),
-            *extra,
         ]
-        return {queue.key: behavior_in(version, queue, policies) for queue in queues}
+        # Without policies there is nothing to report, and the virtual host may not exist yet.
+        vhosts = {policy.vhost for policy in policies}
+        reports = self._policy_reports([queue.key for queue in queues if queue.vhost in vhosts])
+        return {
+            queue.key: behavior_in(version, queue, policies, reports.get(queue.key), extra)
+            for queue in queues
+        }
+
+    def _policy_reports(self, keys: Sequence[QueueKey]) -> dict[QueueKey, Row]:
+        """Return the rows of the existing queues among ``keys``, with the policies that apply to them now."""
+        rows: list[Row] = []
+        if len(keys) > MAX_SINGLE_LOOKUPS:
+            for vhost in {vhost for vhost, _name in keys}:
+                rows += self._api.get("queues", vhost, **LEAN)
+        else:
+            for key in keys:
+                with suppress(NotFound):  # The policies of a planned queue are predicted.
+                    rows.append(self._api.get("queues", *key, **LEAN))
+        return {(row["vhost"], row["name"]): row for row in rows}
 
     def route(
         self, vhost: str, exchange: str, routing_key: str, headers: Mapping[str, object] | None = None

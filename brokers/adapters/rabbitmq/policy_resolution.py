@@ -1,0 +1,115 @@
+"""Determines the policies that apply to a RabbitMQ queue, for all checks that protect messages.
+
+RabbitMQ's own report is used where there is one. A prediction has several outcomes, because RabbitMQ picks any one
+of the policies with the highest priority and matches names with PCRE, which the console can only approximate.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import product
+from typing import Final
+
+from brokers.adapters.base import Queue
+from brokers.adapters.rabbitmq.definitions import MIRRORING
+from brokers.adapters.rabbitmq.model import Row, table
+from brokers.adapters.rabbitmq.releases import NEWEST_TESTED
+from brokers.adapters.topology import Policy
+from brokers.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
+from brokers.engine.core.model.budget import WorkBudget
+from brokers.engine.core.model.patterns import check_pattern, matches
+
+Definition = Mapping[str, object]
+
+_CLASSIC_KEYS: Final = MIRRORING | {
+    "max-priority",
+    "queue-master-locator",
+    "queue-mode",
+    "single-active-consumer",
+}
+_IN_MEMORY_KEYS: Final = frozenset({"max-in-memory-bytes", "max-in-memory-length"})
+_QUORUM_KEYS: Final = _IN_MEMORY_KEYS | {"dead-letter-strategy", "delivery-limit", "target-group-size"}
+_STREAM_KEYS: Final = frozenset({"initial-cluster-size", "max-age", "stream-max-segment-size-bytes"})
+_NON_STREAM_KEYS: Final = frozenset(
+    {"dead-letter-exchange", "dead-letter-routing-key", "expires", "max-length", "message-ttl", "overflow"}
+)
+UNSUPPORTED_KEYS: Final[Mapping[str, frozenset[str]]] = {
+    "classic": _QUORUM_KEYS | _STREAM_KEYS,
+    "quorum": _CLASSIC_KEYS | _STREAM_KEYS,
+    "stream": _CLASSIC_KEYS | _QUORUM_KEYS | _NON_STREAM_KEYS,
+}
+"""By queue type, the keys that make RabbitMQ 4.2 skip a whole policy."""
+_RELEASE_DEPENDENT_KEYS: Final[Mapping[str, frozenset[str]]] = {
+    "classic": _IN_MEMORY_KEYS | {"queue-leader-locator", "target-group-size"}
+}
+"""By queue type, the keys that make only some releases skip a policy."""
+_AMBIGUOUS_SYNTAX: Final = re.compile(r"\[[:=.]\^?\w+[:=.]\]|\{,|\\[vNuU]")
+"""Syntax that Python accepts with another meaning than PCRE, such as the POSIX class ``[[:punct:]]``."""
+
+
+def possible_definitions(
+    queue: Queue,
+    policies: Iterable[Policy],
+    release: tuple[int, ...],
+    report: Row | None = None,
+    planned: Sequence[Policy] = (),
+) -> list[tuple[Definition, Definition]]:
+    """Return each pair of policy and operator policy definitions that may apply to ``queue``; at least one.
+
+    ``report`` is the row of the existing queue with that name, read with ``disable_stats``: with statistics, the
+    policy is seconds old. ``planned`` are policies that do not exist yet, so that the report cannot reflect them.
+    """
+    planned = [policy for policy in planned if _applies(policy, queue, release) is not False]
+    if (
+        report
+        and report.get("type") == queue.type
+        and "effective_policy_definition" in report
+        and not planned
+    ):
+        return [(table(report["effective_policy_definition"]), {})]
+    policies = [*policies, *planned]
+    regular, operator = (
+        _predict(queue, [policy for policy in policies if policy.operator == is_operator], release)
+        for is_operator in (False, True)
+    )
+    return list(product(regular, operator))
+
+
+def _predict(queue: Queue, policies: Iterable[Policy], release: tuple[int, ...]) -> list[Definition]:
+    verdicts = [(policy, _applies(policy, queue, release)) for policy in policies]
+    highest = max((policy.priority for policy, applies in verdicts if applies), default=None)
+    definitions: list[Definition] = [
+        policy.definition
+        for policy, applies in verdicts
+        if applies is not False and (highest is None or policy.priority >= highest)
+    ]
+    return [*definitions, {}] if highest is None else definitions
+
+
+def _applies(policy: Policy, queue: Queue, release: tuple[int, ...]) -> bool | None:
+    """Return whether ``policy`` is a candidate for ``queue``, or None if only RabbitMQ can determine that."""
+    if policy.vhost != queue.vhost or policy.apply_to not in ("all", *queue.policy_kinds):
+        return False
+    uncertain_keys = frozenset[str]()
+    if release[:2] != NEWEST_TESTED:
+        uncertain_keys = _RELEASE_DEPENDENT_KEYS.get(queue.type, uncertain_keys)
+    if (UNSUPPORTED_KEYS.get(queue.type, frozenset()) - uncertain_keys).intersection(policy.definition):
+        return False
+    is_match = _matches(policy.pattern, queue.name)
+    return None if is_match and uncertain_keys.intersection(policy.definition) else is_match
+
+
+def _matches(pattern: str, name: str) -> bool | None:
+    if not pattern:
+        return True
+    if _AMBIGUOUS_SYNTAX.search(pattern):
+        return None
+    # PCRE may compare bytes instead of characters, which matters for names that are not ASCII.
+    readings = {(pattern, name), (pattern.encode().decode("latin-1"), name.encode().decode("latin-1"))}
+    try:
+        check_pattern(pattern)
+        results = {matches(expression, text, WorkBudget()) for expression, text in readings}
+    except (AmqpError, WorkLimitExceeded):
+        return None
+    return results.pop() if len(results) == 1 else None

@@ -1,0 +1,204 @@
+"""The preflight agrees with RabbitMQ about a destination, and the reconciliation holds where it does not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from brokers.adapters.base import Queue, Refused
+from brokers.adapters.rabbitmq.management import Management
+from brokers.adapters.topology import Overflow, Policy
+from brokers.operations import KINDS, conservation, runner, worker
+from brokers.operations.move_plan import planned_queue
+from brokers.operations.risks import types_of
+from tests.operations import end_of, to_the_end
+from tests.patience import PATIENCE, until
+from tests.peers import test_move_safety
+from tests.peers.amqp10 import amqp10_connection
+from tests.peers.test_move_safety import QUEUE, Broker
+
+api, embedded, shop = test_move_safety.api, test_move_safety.embedded, test_move_safety.shop
+
+DAY_MS = 86_400_000
+LIMIT = {"max-length": 10}
+TYPE_SPECIFIC_KEYS = {
+    "max-in-memory-length": 5,
+    "max-in-memory-bytes": 5,
+    "queue-version": 2,
+    "queue-mode": "lazy",
+    "consumer-timeout": 100_000,
+    "queue-leader-locator": "balanced",
+    "delivery-limit": 5,
+    "dead-letter-strategy": "at-most-once",
+    "target-group-size": 3,
+    "max-age": "1D",
+}
+PCRE_PATTERNS = [r"^p0[[:punct:]]", r"^\Qp1.\E", "^(?<n>p2)", r"^p3\.\w+\z", "^(?i)P4", r"^p5\.\p{L}"]
+
+
+def set_policy(
+    broker: Broker, name: str, pattern: str, definition: dict[str, Any], priority: int = 0
+) -> None:
+    policy = Policy(broker.vhost, name, pattern, "queues", priority, definition)
+    broker.row.adapter().administration().set_policy(policy)
+
+
+def publish(broker: Broker, queue: str, bodies: list[bytes], **arguments: object) -> None:
+    with broker.channel() as channel:
+        channel.queue_declare(queue, durable=True, arguments=arguments)
+        channel.confirm_delivery()
+        for body in bodies:
+            channel.basic_publish("", queue, body)
+
+
+def redrive_params(broker: Broker, bodies: list[bytes]) -> dict[str, Any]:
+    publish(broker, "dead", bodies)
+    until(lambda: broker.row.adapter().queue(broker.vhost, "dead").ready == len(bodies), "statistics exist")
+    return {"vhost": broker.vhost, "name": "dead", "queue": QUEUE}
+
+
+def test_policies_resolve_as_in_rabbitmq(shop: Broker, api: Management) -> None:
+    for key, value in TYPE_SPECIFIC_KEYS.items():
+        set_policy(shop, f"{key}-high", rf"^{key}\.", {key: value, "max-length": 99}, 5)
+        set_policy(shop, f"{key}-low", rf"^{key}\.", LIMIT)
+    for name, limits in (("tie1", (10, 99)), ("tie2", (99, 10))):
+        for number, limit in enumerate(limits):
+            set_policy(shop, f"{name}-{number}", f"^{name}", {"max-length": limit})
+    for number, pattern in enumerate(PCRE_PATTERNS):
+        set_policy(shop, f"p{number}", pattern, {"max-length": 5}, -1)
+    uncertain = ["tie1", "tie2", "unmatched", *(f"p{number}" for number in range(len(PCRE_PATTERNS)))]
+    queues = [
+        planned_queue(shop.vhost, f"{prefix}.{queue_type}", {"x-queue-type": queue_type})
+        for prefix in (*TYPE_SPECIFIC_KEYS, *uncertain)
+        for queue_type in ("classic", "quorum")
+    ]
+    topology = shop.row.adapter().topology()
+    predicted = topology.behaviors(queues)
+    for queue in queues:
+        topology.declare_queue(*queue.key, arguments=queue.arguments)
+    reported = topology.behaviors(queues)
+
+    def actual_limit(queue: Queue) -> int | None:
+        until(lambda: "effective_policy_definition" in api.get("queues", *queue.key), "statistics exist")
+        limit: int | None = api.get("queues", *queue.key)["effective_policy_definition"].get("max-length")
+        return limit
+
+    for queue in queues:
+        actual, prediction = actual_limit(queue), predicted[queue.key].settings.max_length
+        assert reported[queue.key].settings.max_length == actual, queue.name
+        if queue.name.partition(".")[0] in uncertain:
+            assert prediction is not None
+            assert actual is None or prediction <= actual, queue.name
+        else:
+            assert prediction == actual, queue.name
+
+
+@pytest.mark.parametrize("queue_type", ["classic", "quorum"])
+@pytest.mark.parametrize("overflows", [("reject-publish", "drop-head"), ("drop-head", "reject-publish")])
+def test_overflow_precedence_is_as_in_rabbitmq(
+    shop: Broker, queue_type: str, overflows: tuple[str, str]
+) -> None:
+    set_policy(shop, "overflow", ".*", {"overflow": overflows[1]})
+    arguments = {"x-queue-type": queue_type, "x-max-length": 2, "x-overflow": overflows[0]}
+    with shop.channel() as channel:
+        channel.queue_declare(QUEUE, durable=True, arguments=arguments)
+        for number in range(10):
+            channel.basic_publish("", QUEUE, str(number))
+        channel.queue_declare(QUEUE, passive=True)
+        _method, _properties, head = next(channel.consume(QUEUE))
+    queue = planned_queue(shop.vhost, QUEUE, arguments)
+    overflow = shop.row.adapter().topology().behaviors([queue])[queue.key].settings.overflow
+    assert (overflow is Overflow.DROP_HEAD) == (head != b"0")
+
+
+def test_the_peek_guard_follows_pcre_patterns(shop: Broker) -> None:
+    set_policy(shop, "all", ".*", {"delivery-limit": 10**9})
+    set_policy(shop, "low", rf"^{QUEUE}\z", {"delivery-limit": 1}, 1)
+    shop.fill([None], **{"x-queue-type": "quorum"})
+    with pytest.raises(Refused, match="more than 1 times"):
+        shop.row.adapter().messages().peek((shop.vhost, QUEUE))
+
+
+@pytest.mark.parametrize("kind", ["redrive", "move-queue", "to-quorum"])
+def test_a_loss_that_the_preflight_misses_is_reported(
+    shop: Broker, embedded: Broker, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(conservation, "_length_risk", lambda transfer: "")
+    monkeypatch.setattr("brokers.operations.move_run.free_capacity", lambda transfer: None)
+    policy = Policy(shop.vhost, "cap", rf"^{QUEUE}\z", "quorum_queues", 0, LIMIT)
+    shop.row.adapter().administration().set_policy(policy)
+    if kind == "redrive":
+        shop.fill([], **{"x-queue-type": "quorum"})
+        operation = runner.order(KINDS[kind], shop.row, redrive_params(shop, [b"x"] * 100))
+    else:
+        source = shop if kind == "to-quorum" else embedded
+        source.fill([None] * 100, **{"x-message-ttl": DAY_MS})
+        operation = source.order(kind)
+    operation = end_of(operation)
+    assert operation.state == "partial"
+    assert "90 of 100 messages are missing" in operation.result["problems"][0]
+
+
+def test_an_amqp10_consumer_that_has_left_is_not_a_loss(shop: Broker, embedded: Broker) -> None:
+    embedded.fill([None] * 100)
+    operation = embedded.order("move-queue")
+    worker.work(operation.pk, 0)
+    until(lambda: shop.count() == 100, "the messages are moved")
+    with amqp10_connection(shop.port, shop.vhost) as connection:
+        receiver = connection.create_receiver(f"/queues/{QUEUE}", credit=1)
+        for _message in range(50):
+            receiver.receive()
+            receiver.accept()
+    until(lambda: shop.row.adapter().queue(shop.vhost, QUEUE).consumers == 0, "the consumer has left")
+    to_the_end(operation)
+
+
+def test_a_move_into_a_byte_limit_is_a_risk_unless_it_rejects(shop: Broker, embedded: Broker) -> None:
+    embedded.fill([None] * 10)
+    shop.limit(max_length_bytes=100_000)
+    for kind in ("move-queue", "move-vhost"):
+        assert types_of(embedded.plan(kind).risks) == ["loss"]
+    set_policy(shop, "reject", ".*", {"overflow": "reject-publish"})
+    to_the_end(embedded.order("move-queue"))
+    assert shop.bodies() == list(range(10))
+
+
+def test_a_redrive_does_not_trust_a_stale_size(shop: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conservation, "STATISTICS_TIMEOUT_S", PATIENCE)
+    adapter, limit = shop.row.adapter(), {"x-max-length-bytes": 100_000}
+    shop.fill([None], **limit)
+    large, small = redrive_params(shop, [b"x" * 1000] * 50), {"oldest": 1}
+    until(lambda: adapter.queue(shop.vhost, QUEUE).messages == 1, "the statistics count the small message")
+    stale, read_queue = adapter.queue(shop.vhost, QUEUE), adapter.queue
+    publish(shop, QUEUE, [b"y" * 10_000] * 9, **limit)
+    for params, risks in ((large, ["loss"]), (large | small, [])):
+        answers = [stale] * 3
+
+        def queue(vhost: str, name: str, answers: list[Queue] = answers) -> Queue:
+            return answers.pop() if name == QUEUE and answers else read_queue(vhost, name)
+
+        monkeypatch.setattr(adapter, "queue", queue)
+        assert types_of(KINDS["redrive"].plan(shop.row, adapter, params).risks) == risks
+
+
+def test_a_queue_without_statistics_can_be_planned(
+    shop: Broker, embedded: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.fill([None] * 10)
+    get = Management.get
+
+    def without_counts(self: Management, *path: str, **query: Any) -> Any:
+        answer = get(self, *path, **query)
+        if path[0] == "queues":
+            for row in answer if isinstance(answer, list) else [answer]:
+                for key in [key for key in row if key.startswith("message")]:
+                    del row[key]
+        return answer
+
+    monkeypatch.setattr(Management, "get", without_counts)
+    assert shop.row.adapter().queue(shop.vhost, QUEUE).messages is None
+    plans = {kind: shop.plan(kind) for kind in ("move-queue", "move-vhost", "to-quorum")}
+    assert [plan.refusal for plan in plans.values()] == ["", "", ""]
+    assert plans["move-vhost"].params["names"] == [QUEUE]
+    assert any("more than 20 times" in warning for warning in plans["to-quorum"].warnings)
