@@ -5,9 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from brokers.adapters.base import Refused
+from brokers.shared.translatable import gettext as _
+
 CONVERTED_TYPE: Final = "amqp-1.0"
 """The ``type`` property of a message whose body has no AMQP 0-9-1 equivalent."""
 CONVERTED_HEADER_PREFIXES: Final = ("x-amqp-1.0-", "x-opt-")
+
+
+class UnconvertibleMessage(Refused):
+    """RabbitMQ crashed while converting a message to AMQP 0-9-1. A retry would only count another delivery."""
+
+
+def describe_unconvertible(queue: str) -> str:
+    # RabbitMQ reports no reason to the client, so the cause is inferred.
+    return _(
+        "RabbitMQ failed with an internal error while delivering from queue %s. It does that for an AMQP 1.0 "
+        "message that it cannot convert to AMQP 0-9-1, such as one with a UUID application property; its log has "
+        "the details. Consume that message with an AMQP 1.0 client, or move it with an AMQP 1.0 or local shovel."
+    ) % repr(queue)
 
 
 def is_converted(message_type: object, header_names: Iterable[str] | None) -> bool:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, NoReturn, TypeVar
 
+from brokers.adapters.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.amqp_frames import Frames, MethodWithContent, TooLarge, Violation
 from brokers.adapters.base import ClusterError, ClusterUnavailable, NotFound, NotNow, Refused
 from brokers.engine.core.amqp import constants, methods
@@ -152,6 +153,7 @@ class AmqpClient:
         self._allowance = self._held = self._waiting_size = 0
         self._waiting: deque[DeliveredMessage] = deque()
         self._consumers = 0
+        self._consumed_queue: str | None = None
         self._published = 0
         self._unanswered: dict[int, bytes] = {}
         self._outcomes: dict[int, PublishOutcome] = {}
@@ -243,11 +245,13 @@ class AmqpClient:
     def consume(self, queue: str, prefetch: int) -> str:
         """Have messages sent, ``prefetch`` unacknowledged ones at most beside those of consumers before; the
         consumer's tag."""
+        self._consumed_queue = queue
         return self._consume(queue, prefetch, [{}])[0]
 
     def leave(self, tag: str) -> None:
         """End a queue's consumer. What it was sent before still waits to be looked at."""
         self.call(methods.BasicCancel(tag), methods.BasicCancelOk)
+        self._consumed_queue = None
 
     def carry(self, queue: str, exchange: str, size: int) -> Iterator[int]:
         """Take all messages of a queue, of ``size`` octets on average, to ``exchange``, each with the routing key
@@ -450,6 +454,9 @@ class AmqpClient:
         match found:
             case methods.ConnectionClose():
                 self._send_method(methods.ConnectionCloseOk(), 0)
+                # Only a crashed channel gives no reason. Errors of unavailable queues, which pass, come with one.
+                if found.reply_text == "INTERNAL_ERROR" and self._consumed_queue is not None:
+                    self._fail(UnconvertibleMessage(describe_unconvertible(self._consumed_queue)))
                 self._fail(_meaning(found.reply_code, found.reply_text))
             case methods.ChannelClose():
                 if not self._leaving:

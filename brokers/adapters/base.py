@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from brokers.adapters.logs import Logs
     from brokers.adapters.messages import Messages
     from brokers.adapters.nodes import Nodes
+    from brokers.adapters.republishing import ClientPublisher
     from brokers.adapters.retained import Retained
     from brokers.adapters.shovels import Shovels
     from brokers.adapters.topology import Topology
@@ -321,6 +322,10 @@ class Cluster(ABC):
 
     def histories(self) -> Histories | None:
         """Which queues have a history; None where each has, as far as ``retained`` can be had at all."""
+        return None
+
+    def client_publisher(self) -> ClientPublisher | None:
+        """Return the rules for publishing stored messages again, or None if the broker does that unaltered."""
         return None
 
     def clients(self) -> Clients:

@@ -58,11 +58,18 @@ class Onward:
     queue: str | None = None
     allowed_origins: frozenset[str] | None = None
     """The only queues that messages may be returned to, or None for any. Other messages stay where they are."""
+    allows_alteration: bool = False
+    """If False, the redrive raises ``Refused`` instead of sending a message that would be altered."""
 
     @property
     def is_return(self) -> bool:
         """True if messages go back to the queue in which they died."""
         return self.exchange is None and self.queue is None
+
+
+def edited_properties(properties: Mapping[str, Any], edit: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return the properties that a message is redriven with. An edit replaces all of them."""
+    return properties if edit is None else edit.get("properties") or {}
 
 
 @dataclass(frozen=True, slots=True)

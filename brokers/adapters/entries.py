@@ -3,7 +3,7 @@ amount to."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.model.blocks import BlockReader, MessageBlock, decode_entries, encode_entry, whole
@@ -27,7 +27,11 @@ __all__ = [
 ]
 
 
+def headers_in(blocks: Iterable[MessageBlock]) -> Iterator[bytes]:
+    """Yield the content header of each message in ``blocks``."""
+    return (header for block in blocks for _route, header, _body in split(block.ends, block.data))
+
+
 def priorities_in(blocks: Iterable[MessageBlock]) -> frozenset[int | None]:
     """Return the distinct values of the ``priority`` property of the messages in ``blocks``."""
-    headers = (header for block in blocks for _route, header, _body in split(block.ends, block.data))
-    return frozenset(decode_properties(header).priority for header in headers)
+    return frozenset(decode_properties(header).priority for header in headers_in(blocks))

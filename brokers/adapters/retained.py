@@ -9,6 +9,7 @@ from typing import Final
 
 from brokers.adapters.base import QueueKey, Refused
 from brokers.adapters.gaps import Gap
+from brokers.adapters.republishing import MessageSummary
 from brokers.engine.control.message_rows import Message, Replay, Stretch
 from brokers.engine.control.message_rows import Recipient as Recipient
 from brokers.engine.node.message_traces import OUTCOMES as OUTCOMES
@@ -85,9 +86,9 @@ class Found:
     search_gaps: Mapping[str, int] = field(default_factory=dict)
     """The number of messages that the search could not examine completely, by ``SearchGap``."""
     gaps: Sequence[Gap] = ()
-    """Unreadable messages, which ``count`` omits. Without a filter only the first messages are checked."""
-    converted: int = 0
-    """Checked messages that AMQP 0-9-1 delivers with altered AMQP 1.0 sections."""
+    """Unreadable messages, which ``count`` omits. Only the inspected part of the selection is checked."""
+    summary: MessageSummary = field(default_factory=MessageSummary)
+    """By routing key. Covers all messages, unless reading them takes longer than ``INSPECTION_TIMEOUT_S``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +99,8 @@ class ReplayTarget:
     queue: str | None = None
     exchange: str | None = None
     key: str | None = None
+    allows_alteration: bool = False
+    """If False, the replay raises ``Refused`` instead of publishing a message that would be altered."""
 
 
 class Retained(ABC):

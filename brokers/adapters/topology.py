@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from brokers.adapters.base import Queue, QueueKey
@@ -79,6 +79,10 @@ class Topology(ABC):
         """
         policies = [*self.policies(), *extra]
         return {queue.key: behavior_of(queue, merged_definition(queue, policies)) for queue in queues}
+
+    def route_all(self, vhost: str, exchange: str, routing_keys: Iterable[str]) -> Iterator[Routed]:
+        """Yield the result of ``route`` for each of ``routing_keys``."""
+        return (self.route(vhost, exchange, key) for key in routing_keys)
 
     @abstractmethod
     def route(

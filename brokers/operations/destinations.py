@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final, TypedDict
 
-from brokers import models
-from brokers.adapters.amqp10 import is_converted
 from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, QueueKey, Refused
 from brokers.adapters.listing import ALL, Query
-from brokers.adapters.messages import Message
+from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
 from brokers.adapters.topology import Binding, Topology
 from brokers.operations.base import Job, Params, refuse
 from brokers.operations.conservation import (
@@ -25,11 +23,11 @@ from brokers.operations.conservation import (
     preflight,
     recount_bounded,
 )
-from brokers.operations.risks import Risk, risk_refusal
+from brokers.operations.risks import risk_refusal
 from brokers.shared.translatable import gettext as _
 
-MAX_ROUTED_KEYS: Final = 20
-"""Routing keys that are traced one by one. With more, every queue behind the exchange counts as a destination."""
+ROUTING_TIMEOUT_S: Final = 2.0
+"""Time for tracing routing keys. If that is not enough, every queue behind the exchange counts as a destination."""
 MAX_SINGLE_LOOKUPS: Final = 20
 """With more destinations, one list of all queues is cheaper than a request for each."""
 RECHECK_INTERVAL_S: Final = 1.0
@@ -47,41 +45,40 @@ class Load(TypedDict):
 
 
 class Sample:
-    """The first messages of a selection of ``total``, grouped by routing key or by destination queue."""
+    """A selection of ``total`` messages with the ``summary`` of its inspected part.
 
-    def __init__(self, total: int) -> None:
-        self.total = total
-        self.counts: Counter[str] = Counter()
-        self.sizes: Counter[str] = Counter()
-        self.priorities: set[int] = set()
-        self.amqp10_messages = 0
+    ``total_bytes`` is projected from that part if it is not given.
+    """
 
-    def add(self, key: str, message: Message) -> None:
-        self.counts[key] += 1
-        self.sizes[key] += message["payload_bytes"]
-        properties = message["properties"]
-        priority = properties.get("priority")
-        self.priorities.add(priority if isinstance(priority, int) else 0)
-        self.amqp10_messages += is_converted(properties.get("type"), message["headers"])
+    def __init__(self, total: int, summary: MessageSummary, total_bytes: int | None = None) -> None:
+        self.total, self.summary = total, summary
+        self.counts, self.sizes = summary.counts, summary.sizes
+        projected_bytes = self.sizes.total() * total // max(1, self.counts.total())
+        self._total_bytes = projected_bytes if total_bytes is None else total_bytes
 
     @property
     def uninspected(self) -> int:
+        """The number of messages whose key is unknown."""
         return max(0, self.total - self.counts.total())
+
+    @property
+    def is_complete(self) -> bool:
+        """True if the properties of all messages are known."""
+        return self.summary.inspected >= self.total
 
     def load(self, keys: Collection[str], *, is_exact: bool = True) -> Load:
         """Return the load of a queue that receives ``keys``, and possibly every uninspected message."""
-        projected_bytes = self.sizes.total() * self.uninspected // max(1, self.counts.total())
         return Load(
             messages=sum(self.counts[key] for key in keys) + self.uninspected,
-            bytes=sum(self.sizes[key] for key in keys) + projected_bytes,
+            bytes=sum(self.sizes[key] for key in keys) + max(0, self._total_bytes - self.sizes.total()),
             is_exact=is_exact,
         )
 
     def under(self, key: str) -> Sample:
         """Return the whole selection as if it were inspected and every message had ``key``."""
-        load, merged = self.load(self.counts), Sample(self.total)
+        load, merged = self.load(self.counts), MessageSummary()
         merged.counts[key], merged.sizes[key] = load["messages"], load["bytes"]
-        return merged
+        return Sample(self.total, merged, load["bytes"])
 
     def loads_by_key(self, more_queues: Iterable[str] = ()) -> dict[str, Load]:
         """Return the loads if each key names a queue. ``more_queues`` may receive uninspected messages."""
@@ -89,16 +86,16 @@ class Sample:
         is_exact = not self.uninspected or len(names) == 1
         return {name: self.load([name], is_exact=is_exact) for name in sorted(names)}
 
-    def alteration_risks(self, row: models.Cluster) -> tuple[Risk, ...]:
-        """Return the risk of republishing AMQP 1.0 messages, which only RabbitMQ accepts, over AMQP 0-9-1."""
-        if not self.amqp10_messages or row.kind != models.Cluster.Kind.RABBITMQ:
-            return ()
-        text = _(
-            "Messages that were published with AMQP 1.0: at least %s. The console republishes them with AMQP "
-            "0-9-1, which drops or changes fields such as subject, group-sequence and typed IDs. Use an AMQP 1.0 "
-            "client or shovel to preserve them."
-        )
-        return (Risk("alteration", text % f"{self.amqp10_messages:,}"),)
+    def warnings(self, cluster: Cluster) -> Iterator[str]:
+        if self.summary.has_deduplication_header:
+            text = _("The header %s is removed, because queues would drop the messages as duplicates.")
+            yield text % DEDUPLICATION_HEADER
+        if self.is_complete:
+            return
+        text = _("Only the first %s messages were inspected for their destinations and properties.")
+        yield text % f"{self.summary.inspected:,}"
+        if cluster.client_publisher() is not None:
+            yield _("The run stops at the first message that would be altered, unless you accept that risk.")
 
 
 def loads_through(cluster: Cluster, vhost: str, exchange: str, sample: Sample) -> dict[str, Load]:
@@ -123,12 +120,14 @@ def _keys_by_queue(
     topology: Topology, vhost: str, exchange: str, keys: Collection[str]
 ) -> Mapping[str, list[str]] | None:
     """Return the routing keys that reach each queue, or None if they cannot be traced."""
-    if len(keys) > MAX_ROUTED_KEYS:
-        return None
     keys_by_queue = defaultdict(list)
     try:
-        for key in keys:
-            for reached in topology.route(vhost, exchange, key).reached:
+        routes = topology.route_all(vhost, exchange, keys)
+        deadline = time.monotonic() + ROUTING_TIMEOUT_S
+        for number, (key, routed) in enumerate(zip(keys, routes, strict=True)):
+            if number and time.monotonic() > deadline:
+                return None
+            for reached in routed.reached:
                 keys_by_queue[reached.queue].append(key)
     except NotNow:
         raise
@@ -167,7 +166,7 @@ def planned(loads: Mapping[str, Load], sample: Sample, origins: Iterable[str]) -
     return {
         "destinations": dict(loads),
         "returns_to": sorted(loads.keys() & set(origins)),
-        "priorities": None if sample.uninspected else sorted(sample.priorities),
+        "priorities": sorted(sample.summary.priorities) if sample.is_complete else None,
     }
 
 

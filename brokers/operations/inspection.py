@@ -9,9 +9,10 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
-from brokers.adapters.amqp10 import is_converted
+from brokers.adapters.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import Cluster, ClusterError, Queue
+from brokers.adapters.republishing import ClientPublisher, properties_of
 from brokers.adapters.shovels import Endpoint
 from brokers.adapters.topology import QueueBehavior
 from brokers.operations.move_plan import clients_reaching
@@ -29,6 +30,7 @@ BATCH_BYTES: Final = 32 << 20
 MAX_PLAN_BYTES: Final = 256 << 20
 """Bytes of one queue that a plan reads. RabbitMQ holds them as unacknowledged until the inspection ends."""
 DELIVERY_TIMEOUT_S: Final = 2.0
+_ANONYMOUS_PUBLISHER: Final = ClientPublisher("")
 
 
 @dataclass(slots=True)
@@ -43,8 +45,10 @@ class Contents:
     """True if ready messages were not inspected. Unacknowledged ones are expected to be consumed."""
     priorities: list[int] = field(default_factory=list)
     has_expiration: bool = False
-    has_user_id: bool = False
-    has_amqp10: bool = False
+    alterations: list[str] = field(default_factory=list)
+    """Each ``Alteration`` that a message is subject to. Which of them happen depends on the transport."""
+    has_unconvertible: bool = False
+    """True if the inspection ended at a message that RabbitMQ cannot deliver over AMQP 0-9-1."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any], name: str) -> Contents:
@@ -57,8 +61,7 @@ class Contents:
         if (priority := properties.get("priority") or 0) not in self.priorities:
             self.priorities.append(priority)
         self.has_expiration |= properties.get("expiration") is not None
-        self.has_user_id |= properties.get("user_id") is not None
-        self.has_amqp10 |= is_converted(properties.get("type"), properties.get("headers"))
+        self.alterations = sorted({*self.alterations, *_ANONYMOUS_PUBLISHER.alterations(properties)})
 
     def known_priorities(self, source: QueueBehavior) -> frozenset[int | None] | None:
         """Return the value for ``Transfer.priorities``."""
@@ -121,7 +124,7 @@ def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[Non
     while position is not None:
         page = cluster.messages().peek(queue.key, first=position, count=BATCH_SIZE, max_bytes=0)
         for message in page.messages:
-            contents.add(message["properties"], message["payload_bytes"])
+            contents.add({**message["properties"], "headers": message["headers"]}, message["payload_bytes"])
         position = page.onward
         contents.is_complete = position is None
         yield
@@ -130,8 +133,16 @@ def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[Non
 def consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) -> Iterator[None]:
     """Add the ready messages of a classic queue to ``contents``, yielding after each batch, and requeue them.
 
-    They keep their order and are marked as redelivered. A caller that stops early must close ``client``.
+    They keep their order and are marked as redelivered. A caller that stops early must close ``client``. A message
+    that RabbitMQ cannot convert closes ``client`` and sets ``contents.has_unconvertible``.
     """
+    try:
+        yield from _consume_and_requeue(client, queue, contents)
+    except UnconvertibleMessage:
+        contents.has_unconvertible = True
+
+
+def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) -> Iterator[None]:
     ready = queue.ready or 0
     # Without statistics the size of the messages is unknown until the first batch has been read.
     size = (queue.bytes or 0) // (queue.messages or 1) or BATCH_BYTES // 10
@@ -140,9 +151,7 @@ def consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) ->
         # Cancelling a consumer keeps its deliveries unacknowledged, so the next consumer receives the next batch.
         tag, received = client.consume(queue.name, prefetch), 0
         while received < prefetch and (delivery := client.next(DELIVERY_TIMEOUT_S)):
-            properties = delivery.properties
-            names = ("priority", "expiration", "user_id", "type", "headers")
-            contents.add({name: getattr(properties, name) for name in names}, len(delivery.body))
+            contents.add(properties_of(delivery.header), len(delivery.body))
             received += 1
         client.leave(tag)
         if received < prefetch and not client.count(queue.name)[0]:  # The others have expired.
@@ -167,7 +176,7 @@ def alteration_risks(
     """
     for queue in queues:
         values = {"queue": queue_name(*queue.key)}
-        if contents[queue.name].has_amqp10:
+        if "amqp10" in contents[queue.name].alterations:
             text = _(
                 "%(queue)s: it holds AMQP 1.0 messages, which lose properties in a transfer over AMQP 0-9-1. "
                 "Let consumers empty the queue first."
@@ -183,11 +192,19 @@ def alteration_risks(
 
 def describe_inspection(cluster: Cluster, contents: Mapping[str, Contents]) -> Iterator[str]:
     """Yield the plan line that discloses the side effect of the inspection, if it had one."""
-    if cluster.messages().takes and any(entry.inspected for entry in contents.values()):
+    if cluster.messages().takes and any(
+        entry.inspected or entry.has_unconvertible for entry in contents.values()
+    ):
         yield _(
             "To check their properties, this plan read and requeued messages, which marks them as redelivered."
         )
 
 
+def unconvertible_notice(contents: Mapping[str, Contents]) -> str:
+    """Return the cause and the remedy for the queues that cannot be read over AMQP 0-9-1, or ``""``."""
+    names = [name for name, entry in contents.items() if entry.has_unconvertible]
+    return describe_unconvertible(some(names)) if names else ""
+
+
 def uninspected(contents: Mapping[str, Contents]) -> list[str]:
-    return [name for name, entry in contents.items() if not entry.is_complete]
+    return [name for name, entry in contents.items() if not entry.is_complete and not entry.has_unconvertible]

@@ -35,6 +35,7 @@ from brokers.operations.inspection import (
     as_json,
     describe_inspection,
     inspect_queues,
+    unconvertible_notice,
 )
 from brokers.operations.move_plan import (
     Arrival,
@@ -85,6 +86,7 @@ class Move(MessageTransfer):
 def _with_inspection(plan: Plan, row: models.Cluster, passage: Passage, queues: Sequence[Queue]) -> Plan:
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(passage.source, queues)
+    refuse(unconvertible_notice(contents))
     lines = list(describe_inspection(passage.source, contents))
     risks = list(alteration_risks(passage.source, queues, contents, lossy_publishers(passage)))
     if row.kind == models.Cluster.Kind.RABBITMQ:

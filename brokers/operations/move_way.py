@@ -103,12 +103,22 @@ class Passage:
         return self.carrier.shovels().connected(self.carried_in)
 
     def unconnected(self) -> str:
-        """What to look at when one does not."""
-        return _(
+        """Return the possible causes and the consequences of a shovel that does not stay connected."""
+        failure = _(
             "The shovel could not connect, or stay connected, for %(time)d s. RabbitMQ's nodes have to reach "
             "%(addresses)s, and no message may be larger than the new cluster takes (16 MiB in RabbitMQ 4); their "
             "log says what is wrong."
         ) % {"time": APART, "addresses": ", ".join(self.addresses())}
+        conversion = _(
+            "The source queue may also hold an AMQP 1.0 message that RabbitMQ cannot convert to AMQP 0-9-1, such "
+            "as one with a UUID application property. Consume it with an AMQP 1.0 client."
+        )
+        consequences = _(
+            "The destination may hold duplicates of messages that are still in the source queue. Each attempt "
+            "counts toward the source's delivery limit, so fix the cause before you run the move again."
+        )
+        causes = (failure,) if self.source.client_publisher() is None else (failure, conversion)
+        return joined(" ", (*causes, consequences))
 
     def started(self) -> frozenset[str]:
         """Return the names of this move's shovels, whether or not they are connected."""

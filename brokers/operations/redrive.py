@@ -12,7 +12,17 @@ from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.base import Cluster, ClusterError, NotFound
-from brokers.adapters.dead_letters import EVERYTHING, RUN, Chosen, DeadLetters, Done, Message, Onward
+from brokers.adapters.dead_letters import (
+    EVERYTHING,
+    RUN,
+    Chosen,
+    DeadLetters,
+    Done,
+    Message,
+    Onward,
+    edited_properties,
+)
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
 from brokers.operations import counted
 from brokers.operations.base import (
     LATER,
@@ -32,7 +42,7 @@ from brokers.operations.base import (
 from brokers.operations.conservation import MessageTransfer, Tally, Transfer
 from brokers.operations.destinations import Destinations, Load, Sample, loads_through, planned
 from brokers.operations.parameters import LONG_TEXT, NUMBER, NUMBERS, TEXT, TEXTS, optional, takes
-from brokers.operations.risks import ACCEPT_RISKS
+from brokers.operations.risks import ACCEPT_RISKS, is_accepted, risks_of_alterations
 from brokers.operations.routing_access import has_routing_headers
 from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
@@ -68,8 +78,8 @@ MESSAGES: Final = takes(
 or only so many, the oldest; none after ``until``."""
 SAMPLE: Final = 100
 """Messages that are looked at to say where they came from."""
-MAX_INSPECTED: Final = 10_000
-"""Messages that a plan reads to find their destinations. The others count toward every destination."""
+MIN_INSPECTED: Final = 10_000
+"""Messages that a plan reads however long that takes, so that its risks do not depend on the system's load."""
 INSPECTION_PAGE_SIZE: Final = 500
 
 
@@ -117,7 +127,7 @@ class Redrive(QueueKind, MessageTransfer):
         if params.get("queue") == params["name"]:
             raise Impossible(_("They are in that queue already."))
         queue = cluster.queue(params["vhost"], params["name"])
-        sample, origins = _inspect(cluster.dead_letters(), fixed, died_in)
+        sample, origins = _inspect(cluster, fixed, died_in)
         # A queue is an origin of the whole selection only if no message died elsewhere.
         returns_to = origins if params.get("queue") is None or len(origins) == 1 else ()
         fixed |= planned(_loads(cluster, fixed, sample, origins), sample, returns_to)
@@ -147,12 +157,8 @@ class Redrive(QueueKind, MessageTransfer):
             )
         if params.get("stop_after") is None:
             warnings.append(_("Nothing stops it if the messages die again: they come back here."))
-        if sample.uninspected:
-            warnings.append(
-                _("Only the first %s messages were inspected for their destinations and properties.")
-                % f"{sample.counts.total():,}"
-            )
-        risks = sample.alteration_risks(row)
+        warnings += sample.warnings(cluster)
+        risks = risks_of_alterations(sample.summary.alterations)
         return Plan(tuple(lines), tuple(warnings), {"until": fixed["until"]}, fixed, risks=risks)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
@@ -177,7 +183,13 @@ class Redrive(QueueKind, MessageTransfer):
         params = job.params
         queue, letters = (params["vhost"], params["name"]), cluster.dead_letters()
         allowed = frozenset(params["origins"]) if params.get("is_confined") else None
-        onward = Onward(params.get("exchange"), params.get("routing_key"), params.get("queue"), allowed)
+        onward = Onward(
+            params.get("exchange"),
+            params.get("routing_key"),
+            params.get("queue"),
+            allowed,
+            allows_alteration=is_accepted("alteration", params),
+        )
         counts = RedriveCounts(job.cursor, params.get("watch", params["until"]))
         counts.resume(job)
         destinations = Destinations(cluster, params["vhost"], params)
@@ -524,29 +536,31 @@ def _count_leftovers(cluster: Cluster, params: Params, result: Mapping[str, Any]
     return int(max(0, remaining - sum(result["kept"].values()) - params.get("spared", 0)))
 
 
-def _inspect(letters: DeadLetters, params: Params, died_in: Iterable[str]) -> tuple[Sample, set[str]]:
-    """Read the first selected messages. Return them by origin or by routing key, and the queues they died in."""
-    sample, origins = Sample(params["count"]), set(died_in)
-    by = "queue" if params.get("exchange") is None else "routing_key"
-    for message in _first_messages(letters, params, min(params["count"], MAX_INSPECTED)):
+def _inspect(cluster: Cluster, params: Params, died_in: Iterable[str]) -> tuple[Sample, set[str]]:
+    """Read the selected messages. Return them by origin or by routing key, and the queues they died in."""
+    summary, origins, publisher = MessageSummary(), set(died_in), cluster.client_publisher()
+    by, edit = "queue" if params.get("exchange") is None else "routing_key", params.get("edit")
+    for message in _first_messages(cluster.dead_letters(), params):
         origins.add(message["cause"]["queue"])
-        sample.add(message["cause"][by], _as_edited(message, params.get("edit")))
-    return sample, origins
+        size = message["payload_bytes"]
+        if edit and edit.get("payload") is not None:
+            size = len(edit["payload"].encode(errors="replace"))
+        properties = edited_properties({**message["properties"], "headers": message["headers"]}, edit)
+        summary.add(message["cause"][by], size, properties, publisher)
+    return Sample(params["count"], summary), origins
 
 
-def _first_messages(letters: DeadLetters, params: Params, count: int) -> Iterator[Message]:
-    queue, chosen = (params["vhost"], params["name"]), chosen_of(params)
+def _first_messages(letters: DeadLetters, params: Params) -> Iterator[Message]:
+    """Yield the selected messages without their bodies, until ``INSPECTION_TIMEOUT_S`` has passed."""
+    queue, chosen, count = (params["vhost"], params["name"]), chosen_of(params), params["count"]
+    deadline = time.monotonic() + INSPECTION_TIMEOUT_S
     at: int | None = 0
     while at is not None and count > 0:
         page = letters.page(queue, chosen, at, min(count, INSPECTION_PAGE_SIZE), 0)
         yield from page.messages
         at, count = page.onward, count - len(page.messages)
-
-
-def _as_edited(message: Message, edit: Mapping[str, Any] | None) -> Message:
-    if not edit or edit.get("payload") is None:
-        return message
-    return {**message, "payload_bytes": len(edit["payload"].encode(errors="replace"))}
+        if params["count"] - count >= MIN_INSPECTED and time.monotonic() > deadline:
+            return
 
 
 def _loads(cluster: Cluster, params: Params, sample: Sample, origins: set[str]) -> dict[str, Load]:

@@ -39,7 +39,7 @@ from brokers.operations.conservation import MessageTransfer, Tally, Transfer
 from brokers.operations.destinations import Destinations, Load, Sample, loads_through, planned
 from brokers.operations.parameters import LONG_TEXT, NUMBER, OBJECT, TEXT, TRUTH, optional, takes
 from brokers.operations.placement import some
-from brokers.operations.risks import ACCEPT_RISKS
+from brokers.operations.risks import ACCEPT_RISKS, is_accepted, risks_of_alterations
 from brokers.operations.search_gaps import describe_search_gaps
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.translatable import gettext as _
@@ -202,8 +202,6 @@ def _warnings(name: str, sources: Sources) -> Iterator[str]:
 
 LOOK: Final = 0.5
 """Seconds between two looks at how the node that does it gets on."""
-MAX_INSPECTED: Final = 100
-"""Messages that a plan reads for their routing keys and properties."""
 NODE_GONE: Final = 10.0
 """Seconds out of reach after which a node's part is given to another."""
 COUNTS: Final = ("published", "unroutable", "gone", "unreadable")
@@ -247,9 +245,7 @@ class ReplayKind(QueueKind, MessageTransfer):
             )
         count = params.get("preview", 0) if row.allows(Access(reads=(Resource(queue.key),))) else 0
         try:
-            found = cluster.retained().find(
-                queue.key, selection_of(params), target_of(params), max(count, MAX_INSPECTED)
-            )
+            found = cluster.retained().find(queue.key, selection_of(params), target_of(params), count)
         except (NotFound, Refused) as error:
             raise Impossible(str(error)) from error
         fixed = {
@@ -271,13 +267,12 @@ class ReplayKind(QueueKind, MessageTransfer):
             warnings += (
                 _("Headers that are tables or lists are missing: RabbitMQ's streams leave them out."),
             )
-        target, sample = target_of(params), Sample(found.count)
-        for message in found.messages:
-            sample.add(message["routing_key"], message)
+        target, sample = target_of(params), Sample(found.count, found.summary, found.bytes)
+        warnings += tuple(sample.warnings(cluster))
         origins = [queue.name] if target.vhost == queue.vhost else []
         fixed |= planned(_loads(cluster, target, sample, found.bytes), sample, origins)
-        lines, risks = _replay_lines(found, params), sample.alteration_risks(row)
-        return Plan(lines, warnings, basis, fixed, messages=found.messages[:count], risks=risks)
+        lines, risks = _replay_lines(found, params), risks_of_alterations(found.summary.alterations)
+        return Plan(lines, warnings, basis, fixed, messages=found.messages, risks=risks)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: Params) -> Iterable[Transfer]:
         return _destinations(cluster, params).transfers()
@@ -504,9 +499,10 @@ def selection_of(params: Mapping[str, Any]) -> Selection:
 def target_of(params: Mapping[str, Any]) -> ReplayTarget:
     """Where ``params`` send them; the same queue unless they say otherwise."""
     vhost = params.get("to_vhost") or params["vhost"]
+    target = ReplayTarget(vhost, allows_alteration=is_accepted("alteration", params))
     if params.get("to_exchange") is not None:
-        return ReplayTarget(vhost, exchange=params["to_exchange"], key=params.get("to_key"))
-    return ReplayTarget(vhost, queue=params.get("to_queue") or params["name"])
+        return replace(target, exchange=params["to_exchange"], key=params.get("to_key"))
+    return replace(target, queue=params.get("to_queue") or params["name"])
 
 
 def read_headers(text: str) -> dict[str, str]:

@@ -36,9 +36,10 @@ from brokers.operations.base import (
 )
 from brokers.operations.conservation import MessageTransfer, Tally, Transfer
 from brokers.operations.parameters import KEYS, NUMBER, TEXT, TRUTH, optional, takes
+from brokers.operations.restore_alterations import alterations_in_part, inspect_backup
 from brokers.operations.restore_definitions import ACCESS_SECTIONS, RestoredDefinitions
 from brokers.operations.restore_messages import counts_before, tallies_of, transfers_of
-from brokers.operations.risks import ACCEPT_RISKS, risk_refusal
+from brokers.operations.risks import ACCEPT_RISKS, Risk, is_accepted, risk_refusal, risks_of_alterations
 from brokers.shared.authorization import CLUSTER, Access
 from brokers.shared.translatable import gettext, gettext_lazy, ngettext
 from brokers.templatetags.mq import size
@@ -128,13 +129,17 @@ class Restore(MessageTransfer):
         warnings += _what_is_repeated(queues, params)
         warnings.append(gettext("It can't be undone except by purging or deleting the queues."))
         lines = (*definitions.lines(), *_lines(queues, renaming, params))
-        if queues and of_rabbitmq(cluster):
-            lines += (
-                gettext(
-                    "The headers CC and BCC are removed, and so is a user_id other than the console's: RabbitMQ "
-                    "would copy or reject these messages."
-                ),
-            )
+        risks: tuple[Risk, ...] = ()
+        if (publisher := cluster.client_publisher()) is not None:
+            alterations, is_complete = inspect_backup(publisher, scope.archive, scope.targets)
+            risks = risks_of_alterations(alterations)
+            if not is_complete:
+                warnings.append(
+                    gettext(
+                        "Not all messages were inspected. The run checks the others first, and restores nothing if "
+                        "one would lose user_id, CC or BCC, unless you accept that risk."
+                    )
+                )
         lets_in = any(definitions.absent.get(section) for section in ACCESS_SECTIONS)
         if lets_in and not row.allows(ADMINISTERS_CLUSTER):
             refuse(
@@ -143,7 +148,7 @@ class Restore(MessageTransfer):
                     "Restore without the definitions, or ask an administrator."
                 )
             )
-        return Plan(lines, tuple(warnings), params={**params, "lets_in": lets_in})
+        return Plan(lines, tuple(warnings), params={**params, "lets_in": lets_in}, risks=risks)
 
     def extra_access(self, row: models.Cluster, params: Params) -> Iterator[Access]:
         yield Access(reads=(owner_of_backup(row, params["backup"]),))
@@ -167,8 +172,13 @@ class Restore(MessageTransfer):
         if job.unsure and cursor["definitions"] is not None and not content.is_write_idempotent:
             cursor["may_have_duplicates"] = True
         files = [archive.manifest.definitions, *(part for queue in queues for part in queue.parts)]
+        publisher = None if is_accepted("alteration", job.params) else cluster.client_publisher()
+        owners = {part: target for target in scope.targets for part in target.saved.parts}
         for file in files[cursor["checked"] :]:
             archive.check(file)
+            if publisher is not None and file in owners:
+                alterations = alterations_in_part(publisher, archive, owners[file], file)
+                refuse(risk_refusal(risks_of_alterations(alterations), job.params))
             cursor["checked"] += 1
             note = gettext("checking file %(number)s of %(count)s")
             yield Step(

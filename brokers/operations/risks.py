@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
+from brokers.adapters.republishing import Alteration, describe_alteration
 from brokers.operations.parameters import Schema, optional
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_noop, joined
@@ -37,10 +38,22 @@ def types_of(risks: Iterable[Risk]) -> list[RiskType]:
     return [risk_type for risk_type in RISK_LABELS if risk_type in present]
 
 
+def risks_of_alterations(counts: Mapping[Alteration, int]) -> tuple[Risk, ...]:
+    """Return a risk for each alteration that affects any message."""
+    return tuple(
+        Risk("alteration", describe_alteration(alteration, count))
+        for alteration, count in counts.items()
+        if count
+    )
+
+
+def is_accepted(risk_type: RiskType, params: Mapping[str, Any]) -> bool:
+    return risk_type in (params.get("accept_risks") or ())
+
+
 def risk_refusal(risks: Iterable[Risk], params: Mapping[str, Any]) -> str:
     """Return the reason to refuse the ``risks`` that ``params["accept_risks"]`` does not cover, or ``""``."""
-    accepted = params.get("accept_risks") or ()
-    unaccepted = [risk for risk in risks if risk.type not in accepted]
+    unaccepted = [risk for risk in risks if not is_accepted(risk.type, params)]
     if not unaccepted:
         return ""
     sentences = [risk.text for risk in unaccepted[:MAX_RISKS_IN_REFUSAL]]

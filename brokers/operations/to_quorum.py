@@ -55,6 +55,7 @@ from brokers.operations.inspection import (
     consume_and_requeue,
     describe_inspection,
     inspect_queues,
+    unconvertible_notice,
     uninspected,
 )
 from brokers.operations.move_plan import (
@@ -73,7 +74,7 @@ from brokers.operations.risks import ACCEPT_RISKS, Risk, risk_refusal
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_lazy, gettext_noop
+from brokers.shared.translatable import gettext_lazy, gettext_noop, joined
 from brokers.templatetags.mq import duration
 
 PACE: Final = 4000
@@ -172,6 +173,7 @@ class ToQuorum(MessageTransfer):
             )
             raise Impossible(why % {"count": f"{clients:,}", "most": f"{MOST_CLIENTS:,}"})
         contents = inspect_queues(cluster, moving)
+        _refuse_unconvertible(cluster, contents)
         words = {
             "vhost": vhost,
             "clients": f"{clients:,}",
@@ -206,6 +208,12 @@ class ToQuorum(MessageTransfer):
             )
             warnings.append(text % some(names))
             contents |= _earlier_findings(row, vhost, names)
+        if notice := unconvertible_notice(contents):
+            warnings.append(notice)
+            if _has_local_shovels(cluster):
+                warnings.append(
+                    _("The conversion preserves that message, but cannot check the queue's priorities.")
+                )
         planned = {**fixed, "contents": as_json(contents)}
         risks = tuple(_alteration_risks(cluster, moving, contents))
         return Plan(tuple(lines), tuple(warnings), fixed, planned, risks=risks)
@@ -231,12 +239,14 @@ class ToQuorum(MessageTransfer):
         cursor = {"counts": {}, **job.cursor, "queues": job.params["queues"], "done": done}
         cursor["limit"] = _limit(cluster, vhost)
         timeout = _lock_timeout_s(len(places), sum(queue.messages or 0 for queue in queues))
-        with closing(cluster.connector(vhost=vhost)()) as client:  # the last one that is let in
+        connect = cluster.connector(vhost=vhost)
+        # No connection can be opened during the lock, and an unconvertible message closes the one that inspects.
+        with closing(connect()) as inspector, closing(connect()) as client:
             client.confirm()
             yield Step(dict(cursor), done, len(keys), note=_("keeping clients out"), held=True)
             cluster.administration().set_limits(vhost, {LIMIT: 0})
             began = time.monotonic()
-            for note in _convert(cluster, client, job.params, places, cursor):
+            for note in _convert(cluster, client, inspector, job.params, places, cursor):
                 if time.monotonic() - began > timeout and cursor["done"] < len(keys):
                     text = _("The conversion was stopped, because clients had been locked out for %s")
                     raise Refused(text % duration(timeout))
@@ -502,9 +512,8 @@ def _transfers(cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str,
         # Sizes and priorities that are not known yet are checked after the clients have been disconnected.
         size = entry.bytes if entry.is_complete else queue.bytes or 0
         messages = max(queue.messages or 0, entry.inspected if entry.is_complete else 0)
-        transfer = Transfer(
-            destination, after[queue.key], messages, size, source, frozenset(entry.priorities)
-        )
+        priorities = None if entry.has_unconvertible else frozenset(entry.priorities)
+        transfer = Transfer(destination, after[queue.key], messages, size, source, priorities)
         if transfer.behavior.settings.rejects_publishes and (limit := exceeded_limit(transfer)):
             text = _(
                 "%(queue)s holds more than its limit as a quorum queue (%(limit)s). Consume some messages first."
@@ -512,6 +521,12 @@ def _transfers(cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str,
             raise Impossible(text % {"queue": queue.name, "limit": limit})
         transfers.append(transfer)
     return transfers
+
+
+def _refuse_unconvertible(cluster: Cluster, contents: Mapping[str, Contents]) -> None:
+    """Raise ``Impossible`` for a message that only a local shovel can transfer, if the cluster has none."""
+    if (notice := unconvertible_notice(contents)) and not _has_local_shovels(cluster):
+        raise Impossible(notice)
 
 
 def _alteration_risks(
@@ -522,7 +537,7 @@ def _alteration_risks(
         return
     yield from alteration_risks(cluster, queues, contents, shovels.lossy_publishers(queues[0].vhost))
     for queue in queues:
-        if contents[queue.name].has_user_id:
+        if "user_id" in contents[queue.name].alterations:
             text = _(
                 "%s: a transfer over AMQP 0-9-1 removes the user_id property. Let consumers empty the queue first."
             )
@@ -532,6 +547,7 @@ def _alteration_risks(
 def _convert(
     cluster: Cluster,
     client: AmqpClient,
+    inspector: AmqpClient,
     params: Params,
     places: Sequence[QueueConversion],
     cursor: dict[str, Any],
@@ -547,15 +563,22 @@ def _convert(
     # Consumers have returned their messages and publishers have stopped, so this preflight is exact.
     queues = [replace(queue, unacked=0).with_counts(*client.count(queue.name)) for queue in queues]
     contents = {queue.name: Contents() for queue in queues}
-    for queue in queues:
-        if queue.type == "classic":
-            for _batch in consume_and_requeue(client, queue, contents[queue.name]):
+    # The inspection ends at the first unconvertible message, so the queues that are known to have one come last.
+    for queue in sorted(queues, key=lambda queue: Contents.of(params, queue.name).has_unconvertible):
+        if queue.type == "classic" and not inspector.closed:
+            for _batch in consume_and_requeue(inspector, queue, contents[queue.name]):
                 yield _("inspecting %s") % queue.name
+    if inspector.closed:
+        for _poll in _until_idle(client, queues):  # RabbitMQ requeues its messages asynchronously.
+            yield _("checking the new queues")
+    inspector.close()
     cursor["contents"] = as_json(contents)
     yield _("checking the new queues")
+    _refuse_unconvertible(cluster, contents)
     transfers = _transfers(cluster, queues, contents)
     risks = [risk for transfer in transfers for risk in preflight(transfer)]
-    refuse(risk_refusal([*risks, *_alteration_risks(cluster, queues, contents)], params))
+    if reason := risk_refusal([*risks, *_alteration_risks(cluster, queues, contents)], params):
+        raise Impossible(joined(" ", filter(None, (unconvertible_notice(contents), reason))))
     sources = cluster.topology().behaviors(queues)
     for place in places:
         key = vhost, place.name

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
 from brokers.adapters.base import QueueKey
 from brokers.adapters.embedded.calls import ControlCalls, named
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
 from brokers.adapters.retained import (
     Found,
     History,
@@ -70,19 +72,26 @@ class EmbeddedRetained(ControlCalls, Retained):
             **_matching(selection),
             **_to(to),
         }
-        found = self._call("replay_plan", {**params, "preview": preview}, timeout=TIMEOUT)
+        summary, deadline = MessageSummary(), time.monotonic() + INSPECTION_TIMEOUT_S
+        found = self._call("replay_plan", {**params, "preview": preview, "inspect": True}, timeout=TIMEOUT)
+        _add_summary(summary, found)
         first, count, size, messages = found["first"], found["count"], found["bytes"], found["messages"]
         gaps = Counter(found.get("search_gaps", {}))
         # The stretch is fixed by the first answer: what is published meanwhile is not counted.
         params |= {"first": first, "end": found["end"], "since": None, "until": None}
         while found["counted_to"] < params["end"]:
             rest = {**params, "from": found["counted_to"], "preview": preview - len(messages)}
-            found = self._call("replay_plan", rest, timeout=TIMEOUT)
+            found = self._call(
+                "replay_plan", {**rest, "inspect": time.monotonic() < deadline}, timeout=TIMEOUT
+            )
+            _add_summary(summary, found)
             count += found["count"]
             size += found["bytes"]
             messages += found["messages"]
             gaps.update(found.get("search_gaps", {}))
-        return Found(first, params["end"], found["oldest"], count, size, messages, dict(gaps))
+        return Found(
+            first, params["end"], found["oldest"], count, size, messages, dict(gaps), summary=summary
+        )
 
     def replay(
         self,
@@ -109,6 +118,16 @@ class EmbeddedRetained(ControlCalls, Retained):
 
     def replay_cancel(self, job: str, node: str) -> Replay:
         return record(Replay, self._call("replay_cancel", {"id": job, "node": node}, timeout=TIMEOUT))
+
+
+def _add_summary(summary: MessageSummary, answer: Mapping[str, Any]) -> None:
+    """Add an answer to ``replay_plan``. During a rolling upgrade, older nodes send no summary."""
+    if part := answer.get("summary"):
+        summary.inspected += part["inspected"]
+        summary.counts.update(part["counts"])
+        summary.sizes.update(part["sizes"])
+        summary.priorities.update(part["priorities"])
+        summary.has_deduplication_header |= part["has_deduplication_header"]
 
 
 def _matching(selection: Selection) -> dict[str, Any]:

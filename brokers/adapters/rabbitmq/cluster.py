@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -79,6 +79,7 @@ from brokers.adapters.rabbitmq.stream import Skips, Stream
 from brokers.adapters.rabbitmq.stream_index import STREAM_LISTENERS, open_index, stream_addresses
 from brokers.adapters.rabbitmq.survey import Surveys
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
+from brokers.adapters.republishing import ClientPublisher
 from brokers.adapters.retained import Retained
 from brokers.adapters.shovels import Shovels
 from brokers.adapters.topology import Topology
@@ -265,7 +266,7 @@ class RabbitMQCluster(Cluster):
         )
 
     def content(self) -> Content:
-        return RabbitMQContent(self._management, self._open, self._open_stream, self._settings.user)
+        return RabbitMQContent(self._management, self._open, self._open_stream, self.client_publisher())
 
     def clients(self) -> Clients:
         return RabbitMQClients(self._management)
@@ -280,12 +281,20 @@ class RabbitMQCluster(Cluster):
         return RabbitMQMessages(self._management)
 
     def dead_letters(self) -> DeadLetters:
-        return RabbitMQDeadLetters(self._management, self._open, self._settings.user, self._surveys)
+        return RabbitMQDeadLetters(self._management, self._open, self.client_publisher(), self._surveys)
 
     def retained(self) -> Retained:
         return RabbitMQRetained(
-            self._management, self._open, self._open_stream, self._settings.user, self._replays
+            self._management, self._open, self._open_stream, self.client_publisher(), self._replays
         )
+
+    def client_publisher(self) -> ClientPublisher:
+        return ClientPublisher(self._settings.user, cache(self._is_impersonator))
+
+    @understood()
+    def _is_impersonator(self) -> bool:
+        tags = self._management.get("whoami")["tags"]
+        return "impersonator" in (tags.split(",") if isinstance(tags, str) else tags)
 
     def histories(self) -> Histories:
         return RabbitMQHistories(self._management)

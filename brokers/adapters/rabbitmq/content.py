@@ -13,7 +13,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Final
 
-from brokers.adapters.amqp_client import COPIES, AmqpClient, as_user
+from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import NotFound, NotNow, Queue, Refused, Replica
 from brokers.adapters.content import (
     FOREVER,
@@ -46,6 +46,7 @@ from brokers.adapters.rabbitmq.histories import PREFIX, RabbitMQHistories, is_hi
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.releases import version_of
 from brokers.adapters.rabbitmq.stream import Stream, offset_after
+from brokers.adapters.republishing import ClientPublisher
 from brokers.engine.control.definition_rows import SECTIONS
 from brokers.engine.core.model.death import annotate
 from brokers.engine.core.model.deduplication import TOLD_BY
@@ -75,7 +76,7 @@ _CREDENTIALS: Final = re.compile(r"[^\s\"/]+@")
 
 
 class RabbitMQContent(Content):
-    """See ``Management``. ``connect`` leads to a virtual host, as ``user``."""
+    """See ``Management``. ``connect`` leads to a virtual host, as the user of ``publisher``."""
 
     abreast = 1  # it knows no batches, so these keep their order only one after the other
     batch = (
@@ -89,12 +90,12 @@ class RabbitMQContent(Content):
         management: Management,
         connect: Callable[[str], AmqpClient],
         open_stream: Callable[[str, str], Stream],
-        user: str,
+        publisher: ClientPublisher,
     ) -> None:
         self._api = management
         self._connect = connect
         self._open_stream = open_stream
-        self._user = user
+        self._publisher = publisher
         self._keepers: dict[SourceKey, str] = {}
         self._ends: dict[SourceKey, int] = {}
         self._unconvertible: dict[SourceKey, int] = {}
@@ -231,9 +232,7 @@ class RabbitMQContent(Content):
             client.confirm()
             for position, header, body in _messages(data):
                 field = mark_field(mark or place.origin, position)
-                header = annotate(
-                    as_user(header, len(body), self._user), {RESTORED_FROM: field}, TOLD_BY | COPIES
-                )
+                header = annotate(self._publisher.prepare(header, len(body)), {RESTORED_FROM: field}, TOLD_BY)
                 client.publish("", name, header, body, field)
             outcomes = Counter(client.outcomes().values())
         finally:

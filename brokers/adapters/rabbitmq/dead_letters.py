@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, ClassVar, Final, Protocol
 
+from brokers.adapters.amqp10 import UnconvertibleMessage
 from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import ClusterError, NotNow, QueueKey, Refused
 from brokers.adapters.dead_letters import (
@@ -39,9 +40,10 @@ from brokers.adapters.rabbitmq.dead_letter_identity import QueueEnd, TakenMessag
 from brokers.adapters.rabbitmq.dead_letter_queues import DeadLetterQueues
 from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.model import Row, table
-from brokers.adapters.rabbitmq.sending import Republisher, SendOptions
+from brokers.adapters.rabbitmq.sending import Republisher, SendOptions, with_possible_duplicates
 from brokers.adapters.rabbitmq.survey import Survey, Surveys, survey
 from brokers.adapters.rabbitmq.walk import Walk
+from brokers.adapters.republishing import ClientPublisher, describe_stop
 
 BATCH_BYTES: Final = 4 << 20
 """Bytes of bodies in one batch, about."""
@@ -82,10 +84,12 @@ class RabbitMQDeadLetters(DeadLetters):
     reads_on: ClassVar[bool] = False
     in_order: ClassVar[bool] = False
 
-    def __init__(self, management: Management, open_: Open, user: str, surveys: Surveys) -> None:
+    def __init__(
+        self, management: Management, open_: Open, publisher: ClientPublisher, surveys: Surveys
+    ) -> None:
         self._management = management
         self._connect = open_
-        self._user = user
+        self._publisher = publisher
         self._surveys = surveys
         self._walk: Walk | None = None
         self._sender: Republisher | None = None
@@ -115,6 +119,9 @@ class RabbitMQDeadLetters(DeadLetters):
         began = time.monotonic()
         try:
             groups = survey(taking)
+        except UnconvertibleMessage as error:
+            # Cached like any survey, so that a page that refreshes does not crash a connection each time.
+            groups = Groups((), 0, 0, taking.ready, 0, (), str(error))
         finally:
             taking.close()
         now = time.monotonic()
@@ -180,10 +187,15 @@ class RabbitMQDeadLetters(DeadLetters):
             done = came = 0
             # What can't be sent is met again by each go: it has to come past all of that.
             while not done and time.monotonic() < until and (letters := walk.some(count, BATCH_BYTES)):
+                letters = self._until_altered(queue, walk, letters, order)
                 originals += [letter.original() for letter in letters] if edit is not None else []
                 reached |= self._reached(queue, onward, letters)
                 for safe in self._sending(queue).send(letters, order, kept):
-                    came = walk.taking.settle(safe)
+                    try:
+                        came = walk.taking.settle(safe)
+                    except UnconvertibleMessage as error:
+                        # The run does not retry, and the crash may have lost the acknowledgements.
+                        raise with_possible_duplicates(error, max(2, done + len(safe))) from error
                     done += len(safe)
             # The messages are gone now: whatever fails from here on, that has to be told.
             back, seen = self._came_to(queue, run, watch, walk) if came else (0, -1)
@@ -295,9 +307,24 @@ class RabbitMQDeadLetters(DeadLetters):
 
     def _sending(self, queue: QueueKey) -> Republisher:
         if self._sender is None:
-            self._sender = Republisher(partial(self._connect, queue[0]), self._user)
+            self._sender = Republisher(partial(self._connect, queue[0]), self._publisher)
             self._open.append(self._sender)
         return self._sender
+
+    def _until_altered(
+        self, queue: QueueKey, walk: Walk, letters: list[TakenMessage], order: SendOptions
+    ) -> list[TakenMessage]:
+        """Return the messages before the first one that must not be altered. Raise ``Refused`` if there are none.
+
+        The batch before that message ends normally, so that the operation records what it sent.
+        """
+        for index, letter in enumerate(letters):
+            if alterations := self._sending(queue).unaccepted_alterations(letter, order):
+                if not index:
+                    raise Refused(describe_stop(alterations))
+                walk.put_back(letters[index:])
+                return letters[:index]
+        return letters
 
     def _came_to(self, queue: QueueKey, run: str, watched: int, walk: Walk) -> tuple[int, int]:
         """As ``came_back``, of the queue that ``walk`` goes through; nothing while it can't be looked into."""

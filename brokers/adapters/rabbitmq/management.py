@@ -32,6 +32,10 @@ _REPEATABLE: Final = ("GET", "PUT", "DELETE")
 Request = Callable[..., safe_http.Response]
 
 
+class HandlerCrashed(OutcomeUnknown):
+    """RabbitMQ answered a request that changes something with status 500 and no reason."""
+
+
 class Management:
     """Calls the API of whichever node answers, the last one that did first. May be shared between threads.
 
@@ -128,7 +132,9 @@ class Management:
                 text = _("%(host)s answered: %(why)s") % {"host": urlsplit(url).hostname, "why": why}
                 if method not in _REPEATABLE:
                     # Without a reason it broke on the way, perhaps after it was done.
-                    raise Refused(text) if _reason(answer.body) else OutcomeUnknown(text)
+                    if _reason(answer.body):
+                        raise Refused(text)
+                    raise HandlerCrashed(text) if answer.status == 500 else OutcomeUnknown(text)
                 troubles.append(text)
                 continue
             if url != urls[0]:

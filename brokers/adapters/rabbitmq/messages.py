@@ -11,11 +11,12 @@ import base64
 from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, Final
 
+from brokers.adapters.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.base import NotFound, QueueKey, Refused
 from brokers.adapters.content import SourceKey
 from brokers.adapters.messages import MAX_SHOWN, Message, MessagePage, Messages, PublishResult, Waiting
 from brokers.adapters.rabbitmq.browse import check_browsable
-from brokers.adapters.rabbitmq.management import Management, understood
+from brokers.adapters.rabbitmq.management import HandlerCrashed, Management, understood
 from brokers.adapters.rabbitmq.model import Row, table
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.shared.translatable import gettext as _
@@ -82,7 +83,10 @@ class RabbitMQMessages(Messages):
                 % {"number": count - 1, "size": size >> 20}
             )
         body = {"count": count, "ackmode": "ack_requeue_true", "encoding": "base64", **limits}
-        taken: list[Row] = self._api.post("queues", *queue, "get", body=body)
+        try:
+            taken: list[Row] = self._api.post("queues", *queue, "get", body=body)
+        except HandlerCrashed as error:
+            raise UnconvertibleMessage(describe_unconvertible(queue[1])) from error
         return taken
 
     @understood()

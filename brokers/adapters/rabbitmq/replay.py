@@ -12,10 +12,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from brokers.adapters.amqp_client import COPIES, AmqpClient, as_user
+from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import ClusterError, NotFound, NotNow, QueueKey, Refused
 from brokers.adapters.gaps import Gap, count_messages
 from brokers.adapters.rabbitmq.stream import Stream, Written, offset_after
+from brokers.adapters.republishing import Alteration, ClientPublisher, describe_stop, properties_of
 from brokers.adapters.retained import Replay, ReplayTarget
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.amqp.table import encode_field
@@ -24,6 +25,7 @@ from brokers.engine.core.model.deduplication import TOLD_BY
 from brokers.engine.node.history import HistoryFilter
 from brokers.engine.node.replay import REPLAYED_FROM
 from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import joined
 
 PIECE: Final = 2.0
 """Seconds for which it is carried on when somebody asks."""
@@ -54,11 +56,17 @@ class Replaying:
     """One replay under way, with a connection to read and one to publish."""
 
     def __init__(
-        self, order: ReplayOptions, stream: Stream, connect: Callable[[], AmqpClient], user: str
+        self,
+        order: ReplayOptions,
+        stream: Stream,
+        connect: Callable[[], AmqpClient],
+        publisher: ClientPublisher,
     ) -> None:
         self._order = order
         self._stream = stream
-        self._user = user
+        self._publisher = publisher
+        self._alterations: list[Alteration] = []
+        """The unaccepted alterations of the message at ``_next``, at which the replay stops."""
         self._next = max(order.first, stream.first)
         """All before it has been published, left out or refused."""
         self._gone = min(order.end, self._next) - order.first
@@ -82,6 +90,10 @@ class Replaying:
         began, done = time.monotonic(), 0
         rate = self._order.rate
         try:
+            # Raised one call late, so that the caller has recorded the messages that were published before.
+            if self._alterations and not self._refused:
+                position = _("Position %s:") % f"{self._next:,}"
+                raise Refused(joined(" ", (position, describe_stop(self._alterations))))
             self._client.beat()
             self._stream.beat()
             while self._state == "running" and (spent := time.monotonic() - began) < PIECE:
@@ -90,12 +102,10 @@ class Replaying:
                 elif self._refused:
                     self._refused = self._publish(self._refused)
                     time.sleep(PAUSE if self._refused else 0)
+                elif self._alterations:
+                    break
                 else:
-                    some = self._some(max(1, min(AT_ONCE, rate // 4)) if rate else AT_ONCE)
-                    self._refused = self._publish([item for item in some if isinstance(item, Written)])
-                    self._gaps += [item for item in some if isinstance(item, Gap)]
-                    self._next = offset_after(some[-1]) if some else self._order.end
-                    done += len(some)
+                    done += self._publish_batch(max(1, min(AT_ONCE, rate // 4)) if rate else AT_ONCE)
         except ClusterError as error:
             self.close()
             # Whoever asks takes that for a replay that is not here.
@@ -133,6 +143,25 @@ class Replaying:
         self._client.close()
         self._stream.close()
 
+    def _publish_batch(self, max_messages: int) -> int:
+        """Publish the next messages, up to the first that must not be altered. Return the number of items read."""
+        items = self._some(max_messages)
+        end = offset_after(items[-1]) if items else self._order.end
+        messages = []
+        for item in items:
+            if isinstance(item, Gap):
+                self._gaps.append(item)
+            elif self._order.wanted.matches(item.route, item.header, item.body):
+                if not self._order.to.allows_alteration:
+                    self._alterations = self._publisher.alterations(properties_of(item.header))
+                if self._alterations:
+                    end = item.position
+                    break
+                messages.append(item)
+        self._refused = self._publish(messages)
+        self._next = end
+        return len(items)
+
     def _some(self, most: int) -> list[Written | Gap]:
         """What is read and published together; nothing: there is no more."""
         found: list[Written | Gap] = []
@@ -145,9 +174,8 @@ class Replaying:
         return found
 
     def _publish(self, some: Sequence[Written]) -> list[Written]:
-        """Publish those that are meant, and wait until they are safe; those that a full queue refuses."""
-        wanted = self._order.wanted
-        sent = {self._send(one): one for one in some if wanted.matches(one.route, one.header, one.body)}
+        """Publish messages and wait for their confirms. Return those that a full queue rejected."""
+        sent = {self._send(message): message for message in some}
         outcomes = self._client.outcomes()
         found = Counter(outcomes.values())
         self._published += found["confirmed"]
@@ -160,7 +188,7 @@ class Replaying:
         (vhost, queue), to = self._order.queue, self._order.to
         origin = {"vhost": vhost, "queue": queue, "position": message.position, "replay": self._order.job}
         field = {REPLAYED_FROM: encode_field(REPLAYED_FROM, origin)}
-        header = annotate(as_user(message.header, len(message.body), self._user), field, TOLD_BY | COPIES)
+        header = annotate(self._publisher.prepare(message.header, len(message.body)), field, TOLD_BY)
         exchange, key = ("", to.queue) if to.queue is not None else (to.exchange or "", to.key)
         key = split_route(message.route)[1] if key is None else key
         return self._client.publish(

@@ -11,11 +11,12 @@ from typing import Final
 
 from brokers.adapters.amqp_client import AmqpClient
 from brokers.adapters.base import NotFound, QueueKey, Refused
-from brokers.adapters.gaps import Gap, clip, count_messages, describe_gaps, merge
+from brokers.adapters.gaps import Gap, clip, describe_gaps, merge
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.replay import Replaying, ReplayOptions
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE, Stream, Written, offset_after
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, ClientPublisher, MessageSummary, properties_of
 from brokers.adapters.retained import (
     UNTOLD,
     Found,
@@ -29,6 +30,7 @@ from brokers.adapters.retained import (
     Selection,
     Stretch,
 )
+from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.model.message_search import MessageSearch
 from brokers.engine.node.history import HistoryFilter
 from brokers.engine.node.messages_api import describe
@@ -42,27 +44,25 @@ SEARCHED: Final = 1000
 """Messages that are searched together when it goes back in time."""
 COUNTED: Final = 100_000
 """Messages that are read at most to count those that fit."""
-SIZED: Final = 20
-"""Messages from which the size of all is projected."""
 STRETCHES: Final = 12
 """Of a time line: each is a question that costs RabbitMQ a search."""
 
 
 class RabbitMQRetained(Retained):
-    """``connect`` leads to a virtual host, as ``user``. ``replays`` are those under way in this process."""
+    """``connect`` leads to a virtual host. ``replays`` are those in progress in this process."""
 
     def __init__(
         self,
         management: Management,
         connect: Callable[[str], AmqpClient],
         open_stream: Callable[[str, str], Stream],
-        user: str,
+        publisher: ClientPublisher,
         replays: dict[str, Replaying],
     ) -> None:
         self._api = management
         self._connect = connect
         self._open_stream = open_stream
-        self._user = user
+        self._publisher = publisher
         self._replays = replays
 
     def _open(self, queue: QueueKey) -> Stream:
@@ -154,13 +154,7 @@ class RabbitMQRetained(Retained):
             if selection.until is not None:
                 end = min(end, stream.since([int(selection.until)])[0])
             end = max(first, end)
-            if wanted.everything:
-                some, gaps = _partition(stream.read(first, min(end, first + max(preview, SIZED))))
-                count = end - first - count_messages(gaps)
-                size = sum(len(one.body) for one in some) * count // max(1, len(some))
-                rows, converted = _rows(stream, some[:preview], LISTED), sum(one.is_converted for one in some)
-                return Found(first, end, stream.first, count, size, rows, gaps=gaps, converted=converted)
-            if end - first > COUNTED:
+            if not wanted.everything and end - first > COUNTED:
                 raise Refused(
                     _(
                         "%(count)s messages would have to be read to count those that fit, and at most %(most)s "
@@ -168,22 +162,35 @@ class RabbitMQRetained(Retained):
                     )
                     % {"count": f"{end - first:,}", "most": f"{COUNTED:,}"}
                 )
-            count, size, converted, shown, unreadable = 0, 0, 0, [], []
-            search_gaps: Counter[str] = Counter()
-            for item in stream.read(first, end):
+            return self._inspect(stream, wanted, range(first, end), preview)
+
+    def _inspect(self, stream: Stream, wanted: HistoryFilter, offsets: range, preview: int) -> Found:
+        summary, search_gaps = MessageSummary(), Counter[str]()
+        shown: list[Written] = []
+        unreadable: list[Gap] = []
+        deadline, unread = time.monotonic() + INSPECTION_TIMEOUT_S, 0
+        with closing(stream.read(offsets.start, offsets.stop)) as items:
+            for item in items:
                 if isinstance(item, Gap):
                     unreadable.append(item)
-                    continue
-                is_match, gap = wanted.examine(item.route, item.header, item.body)
-                if gap is not None:
-                    search_gaps[gap] += 1
-                if is_match:
-                    count, size, converted = count + 1, size + len(item.body), converted + item.is_converted
-                    shown += [item] if count <= preview else []
-            rows = _rows(stream, shown, LISTED)
-            return Found(
-                first, end, stream.first, count, size, rows, dict(search_gaps), merge(unreadable), converted
-            )
+                else:
+                    is_match, gap = wanted.examine(item.route, item.header, item.body)
+                    if gap is not None:
+                        search_gaps[gap] += 1
+                    if is_match:
+                        key = split_route(item.route)[1]
+                        summary.add(key, len(item.body), properties_of(item.header), self._publisher)
+                        shown += [item] if len(shown) < preview else []
+                # Without a filter, the offsets show how many messages remain.
+                if wanted.everything and len(shown) >= preview and time.monotonic() > deadline:
+                    unread = offsets.stop - offset_after(item)
+                    break
+        count = summary.inspected + unread
+        size = summary.sizes.total() * count // max(1, summary.inspected)
+        rows, gaps = _rows(stream, shown, LISTED), merge(unreadable)
+        return Found(
+            offsets.start, offsets.stop, stream.first, count, size, rows, dict(search_gaps), gaps, summary
+        )
 
     # -- replay: there is no node that does it, so what names one is not looked at -----------------------
 
@@ -199,7 +206,7 @@ class RabbitMQRetained(Retained):
         known = self._replays.get(job)
         if known is None or known.told().state != "running":
             order = ReplayOptions(job, queue, *found, _filter(selection), to, rate)
-            known = Replaying(order, self._open(queue), partial(self._connect, to.vhost), self._user)
+            known = Replaying(order, self._open(queue), partial(self._connect, to.vhost), self._publisher)
             self._replays[job] = known
         return self._told(job, known.told())
 

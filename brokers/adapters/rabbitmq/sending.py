@@ -7,10 +7,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from brokers.adapters.amqp_client import COPIES, AmqpClient, BadMessage, as_user
+from brokers.adapters.amqp_client import AmqpClient, BadMessage
 from brokers.adapters.base import ClusterError, ClusterUnavailable, NotNow, OutcomeUnknown, Refused
-from brokers.adapters.dead_letters import Onward
+from brokers.adapters.dead_letters import Onward, edited_properties
 from brokers.adapters.rabbitmq.dead_letter_identity import COUNTS, TakenMessage
+from brokers.adapters.republishing import Alteration, ClientPublisher, properties_of
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.model.death import long_field
@@ -39,9 +40,9 @@ class SendOptions:
 class Republisher:
     """Sends messages on, through a connection of its own: the broker may stop reading it while memory is short."""
 
-    def __init__(self, connect: Callable[[], AmqpClient], user: str) -> None:
+    def __init__(self, connect: Callable[[], AmqpClient], publisher: ClientPublisher) -> None:
         self._connect = connect
-        self._user = user
+        self._publisher = publisher
         self._client = self._begin()
 
     def _begin(self) -> AmqpClient:
@@ -77,12 +78,12 @@ class Republisher:
             raise OutcomeUnknown(_("some messages may have been sent on: %s") % error) from error
         except BadMessage as error:
             if len(some) > 1 or order.edit is not None:  # whoever edited it can put it right
-                raise _unsure(error, len(some)) from error
+                raise with_possible_duplicates(error, len(some)) from error
             kept[gettext_noop("too large for RabbitMQ, or with a property that it does not take")] += 1
             self._client = self._begin()
             return []
         except ClusterError as error:
-            raise _unsure(error, len(some)) from error
+            raise with_possible_duplicates(error, len(some)) from error
         self._tried = self._tried or bool(under_way)
         safe = []
         for tag, letter in under_way.items():
@@ -93,6 +94,12 @@ class Republisher:
             else:
                 kept[_nowhere(letter, order)] += 1
         return safe
+
+    def unaccepted_alterations(self, letter: TakenMessage, order: SendOptions) -> list[Alteration]:
+        if order.onward.allows_alteration:
+            return []
+        properties = edited_properties(properties_of(letter.delivery.header), order.edit)
+        return self._publisher.alterations(properties)
 
     def close(self) -> None:
         """Close the connection."""
@@ -115,9 +122,8 @@ class Republisher:
                 header, body = edited(order.edit, header, body)
             except ControlError as error:
                 raise Refused(error.text) from error
-        header = as_user(header, len(body), self._user)
-        drop = COUNTS | COPIES
-        header = marked(header, order.queue, letter.position, order.run, unsure=order.unsure, drop=drop)
+        header = self._publisher.prepare(header, len(body))
+        header = marked(header, order.queue, letter.position, order.run, unsure=order.unsure, drop=COUNTS)
         exchange, key = _way(letter, origin, order.onward)
         return self._client.publish(exchange, key, header, body, long_field(POSITION, letter.position))
 
@@ -149,11 +155,11 @@ def _some(letters: Sequence[TakenMessage], at: int) -> Sequence[TakenMessage]:
     return letters[at:end]
 
 
-def _unsure(error: ClusterError, count: int) -> ClusterError:
+def with_possible_duplicates(error: ClusterError, count: int) -> ClusterError:
     """``error``, and what it leaves open where several messages were under way."""
     if count == 1:
         return error
     return type(error)(
         _("%(why)s. Up to %(count)s messages may have been sent on although they are still in the queue.")
-        % {"why": error, "count": count}
+        % {"why": str(error).removesuffix("."), "count": count}
     )

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Self
 
 from brokers.adapters.amqp10 import is_converted
 from brokers.adapters.amqp_client import TIMEOUT, AmqpClient, DeliveredMessage
-from brokers.adapters.base import ClusterUnavailable, NotNow
+from brokers.adapters.base import ClusterUnavailable, NotNow, Refused
 from brokers.adapters.gaps import Gap
 from brokers.adapters.rabbitmq.stream_index import OffsetSpec, StreamIndex
 from brokers.engine.core.amqp.properties import BasicProperties, decode_properties
@@ -231,8 +231,9 @@ class Stream:
         try:
             if not client.closed:
                 client.cancel(tags)
-        except ClusterUnavailable as error:
-            # A prefetched message beyond the requested range can crash the connection. The next read reconnects.
+        except (ClusterUnavailable, Refused) as error:
+            # Prefetched messages that are no longer needed can crash the connection or exceed the client's buffer.
+            # The next read reconnects.
             logger.debug("the connection ended while a stream consumer was cancelled: %s", error)
 
     def _next_before(self, client: AmqpClient, at: int, end: int) -> DeliveredMessage | None:

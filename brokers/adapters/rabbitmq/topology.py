@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -182,6 +182,10 @@ class RabbitMQTopology(Topology):
         self, vhost: str, exchange: str, routing_key: str, headers: Mapping[str, object] | None = None
     ) -> Routed:
         return route(self.model(vhost), exchange, routing_key, headers or {})
+
+    def route_all(self, vhost: str, exchange: str, routing_keys: Iterable[str]) -> Iterator[Routed]:
+        model = self.model(vhost)
+        return (route(model, exchange, key, {}) for key in routing_keys)
 
     @understood()
     def model(self, vhost: str) -> VHost:

@@ -68,6 +68,10 @@ class Walk:
             size -= len(letter.delivery.body)
         return found
 
+    def put_back(self, letters: list[TakenMessage]) -> None:
+        """Make ``letters``, which were taken last, the next messages again."""
+        self._ahead[:0] = letters
+
     def pop_search_gaps(self) -> dict[str, int]:
         """Return the number of messages not fully searched since the last call, by ``SearchGap``."""
         gaps, self._gaps = self._gaps, Counter()

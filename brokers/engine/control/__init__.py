@@ -81,9 +81,10 @@ body                      {"vhost"?, "name", "position", "from"?,  {"data": base
                           "max_bytes"?}                            body}; some megabytes an answer
 timeline                  {"vhost"?, "name"}                       {"buckets": [Stretch]}
 replay_plan               {"vhost"?, "name", "first"?, "end"?,     {"oldest", "first", "end", "count", "bytes",
-                          "since"?, "until"? (ms), "match_key"?,   "messages", "counted_to"}; counts for a
-                          "match_headers"?, "from"?, "preview"?,   while: ask again with "from" until
-                          "to_..."?}                               counted_to is end
+                          "since"?, "until"? (ms), "match_key"?,   "messages", "counted_to", "summary"}; counts
+                          "match_headers"?, "from"?, "preview"?,   for a while: ask again with "from" until
+                          "inspect"?, "to_..."?}                   counted_to is end. "inspect" reads every
+                                                                   message, also without a filter
 replay_start              {"vhost"?, "name", "id", "first",        Replay; it stops when it is not asked about
                           "end", "match_..."?, "rate"?,            for a minute
                           "to_vhost"?, "to_queue" |

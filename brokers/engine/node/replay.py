@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import perf_counter
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -20,11 +20,14 @@ from brokers.engine.control.message_rows import Message, Replay
 from brokers.engine.control.protocol import ControlError, bad_params, not_found, too_busy, unavailable
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.engine.core.amqp.properties import place_of
 from brokers.engine.core.amqp.routes import join_route, split_route
 from brokers.engine.core.amqp.table import Timestamp, encode_field
 from brokers.engine.core.model.death import annotate, published_again
+from brokers.engine.core.model.deduplication import HEADER as DEDUPLICATION_HEADER
 from brokers.engine.core.model.deduplication import TOLD_BY
 from brokers.engine.core.model.hashing import headers_of
+from brokers.engine.core.model.priorities import PRIORITY
 from brokers.engine.core.model.routing import route as find_queues
 from brokers.engine.core.model.topology import DEFAULT_EXCHANGE, QueueInfo
 from brokers.engine.core.model.vhost import VHost
@@ -32,7 +35,7 @@ from brokers.engine.node.calls import Api, Led, at_leader, check_there
 from brokers.engine.node.history import SHOWN_IN_LIST, HistoryFilter, HistoryScan, Kept, oldest, position_at
 from brokers.engine.node.messages_api import describe
 from brokers.engine.node.pacing import Pacer
-from brokers.engine.node.params import Params, number, optional_text, search, table, text
+from brokers.engine.node.params import Params, flag, number, optional_text, search, table, text
 from brokers.engine.node.queue_replicas import QueueReplica
 from brokers.engine.node.targets import Gather
 
@@ -312,8 +315,8 @@ class ReplayJob:
             "time": Timestamp(message.stamp // 1000),
             "replay": self.id,
         }
-        field = {REPLAYED_FROM: encode_field(REPLAYED_FROM, origin)}
-        header = annotate(published_again(message.header), field, TOLD_BY)
+        mark = {REPLAYED_FROM: encode_field(REPLAYED_FROM, origin)}
+        header = annotate(published_again(message.header), mark, TOLD_BY)
         self._tag += 1
         size = len(header) + len(message.body)
         self._under_way[self._tag] = (message.position, size)
@@ -331,6 +334,8 @@ class ReplayJob:
 LOOK_FOR = 1.5
 """Seconds that one call counts; then the caller goes on from where it got to."""
 MAX_PREVIEW = 100
+MAX_SUMMARY_KEYS = 1000
+"""Distinct routing keys in one answer, which bounds its size."""
 REMEMBERED = 200
 """Jobs that have ended and can still be asked for."""
 CANCEL_WITHIN = 4.0
@@ -356,7 +361,14 @@ class ReplayApi(Api):
         begin = max(first, number(params, "from", first, low=0))
         preview = min(number(params, "preview", 0, low=0), MAX_PREVIEW)
         gaps: dict[int, str] = {}
-        count, size, shown, at = await _count(replica, (begin, end), wanted, preview, gaps)
+        summary, reads_all = _Summary(), flag(params, "inspect", False) or not wanted.everything
+        walk = HistoryScan(replica, begin, end, wanted, gaps)
+        shown = await _scan(walk, summary, preview, reads_all=reads_all)
+        count, size, at = summary.inspected, summary.bytes, walk.position
+        if not reads_all:
+            # Positions are dense, so the remaining messages can be counted without reading them.
+            count, at = end - max(begin, oldest(replica.state)), end
+            size = round(size * count / max(summary.inspected, 1))
         return {
             "oldest": oldest(replica.state),
             "first": first,
@@ -366,6 +378,7 @@ class ReplayApi(Api):
             "bytes": size,
             "messages": shown,
             "search_gaps": Counter(gaps.values()),
+            "summary": summary.as_json(),
         }
 
     @at_leader
@@ -426,26 +439,50 @@ class ReplayApi(Api):
             del self._jobs[job.id]
 
 
-async def _count(
-    replica: QueueReplica, stretch: tuple[int, int], wanted: HistoryFilter, preview: int, gaps: dict[int, str]
-) -> tuple[int, int, list[Message], int]:
-    """How many messages are meant, their bytes, the first ones, and up to where this was found out in time."""
-    begin, end = stretch
-    walk = HistoryScan(replica, begin, end, wanted, gaps)
-    count = size = 0
+@dataclass(slots=True)
+class _Summary:
+    """The routing keys, sizes and priorities of the messages that a plan has read."""
+
+    inspected: int = 0
+    bytes: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
+    sizes: Counter[str] = field(default_factory=Counter)
+    priorities: set[int] = field(default_factory=set)
+    has_deduplication_header: bool = False
+
+    def add(self, message: Kept) -> None:
+        self.inspected += 1
+        self.bytes += len(message.body)
+        key = split_route(message.route)[1].encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+        if key in self.counts or len(self.counts) < MAX_SUMMARY_KEYS:
+            self.counts[key] += 1
+            self.sizes[key] += len(message.body)
+        # Decoding every header would keep the node's event loop busy for much longer.
+        place = place_of(message.header, PRIORITY)
+        self.priorities.add(0 if place is None else message.header[place])
+        self.has_deduplication_header |= DEDUPLICATION_HEADER.encode() in message.header
+
+    def as_json(self) -> Row:
+        return {
+            "inspected": self.inspected,
+            "counts": self.counts,
+            "sizes": self.sizes,
+            "priorities": sorted(self.priorities),
+            "has_deduplication_header": self.has_deduplication_header,
+        }
+
+
+async def _scan(walk: HistoryScan, summary: _Summary, preview: int, *, reads_all: bool) -> list[Message]:
+    """Add messages to ``summary`` for up to ``LOOK_FOR``, and return the first ``preview`` of them."""
     shown: list[Message] = []
     began = perf_counter()
-    async for found in walk.entries():
-        count += len(found)
-        size += sum(len(message.body) for message in found)
-        shown += [_preview(message) for message in found[: preview - len(shown)]]
-        if perf_counter() - began > LOOK_FOR or (wanted.everything and len(shown) >= preview):
+    async for messages in walk.entries():
+        for message in messages:
+            summary.add(message)
+        shown += [_preview(message) for message in messages[: preview - len(shown)]]
+        if perf_counter() - began > LOOK_FOR or (not reads_all and len(shown) >= preview):
             break
-    if wanted.everything:
-        # Positions are dense: nothing has to be read to count them. The bytes are projected.
-        whole = end - max(begin, oldest(replica.state))
-        return whole, size if count == whole else round(size * whole / max(count, 1)), shown, end
-    return count, size, shown, walk.position
+    return shown
 
 
 def _preview(message: Kept) -> Message:

@@ -12,6 +12,7 @@ from brokers.adapters.base import ClusterError, NotFound, NotNow, OutcomeUnknown
 from brokers.adapters.dead_letters import Onward
 from brokers.adapters.rabbitmq.dead_letter_identity import MessageIdentifier, TakenMessage
 from brokers.adapters.rabbitmq.sending import BYTES_AT_ONCE, Republisher, SendOptions
+from brokers.adapters.republishing import ClientPublisher
 from tests.unit.rabbitmq.test_letters import dead
 
 ORDER = SendOptions("dead", "run", Onward())
@@ -54,7 +55,10 @@ def letters(*sizes: int) -> list[TakenMessage]:
 
 def send(broker: FakeBroker, *sizes: int) -> tuple[int, Counter[str]]:
     kept: Counter[str] = Counter()
-    safe = sum(len(some) for some in Republisher(broker.connect, "ann").send(letters(*sizes), ORDER, kept))
+    safe = sum(
+        len(some)
+        for some in Republisher(broker.connect, ClientPublisher("ann")).send(letters(*sizes), ORDER, kept)
+    )
     return safe, kept
 
 

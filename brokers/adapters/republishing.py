@@ -1,0 +1,118 @@
+"""How publishing a stored message again alters it, and the summary of a selection that plans are based on."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from brokers.adapters.amqp10 import is_converted
+from brokers.adapters.amqp_client import COPIES, as_user
+from brokers.engine.core.amqp.properties import decode_properties
+from brokers.engine.core.model.death import annotate
+from brokers.engine.core.model.deduplication import HEADER
+from brokers.shared.translatable import gettext as _
+from brokers.shared.translatable import gettext_noop, joined
+
+Alteration = Literal["amqp10", "user_id", "routing_headers"]
+
+DEDUPLICATION_HEADER: Final = HEADER
+INSPECTION_TIMEOUT_S: Final = 4.0
+"""Time that a plan spends on reading the properties of a selection. Dialogs plan again after each input."""
+_DESCRIPTIONS: Final[Mapping[Alteration, str]] = {
+    "amqp10": gettext_noop(
+        "Messages that were published with AMQP 1.0: at least %s. The console reads and republishes them with AMQP "
+        "0-9-1, which drops or changes fields such as subject, group-sequence and typed IDs. Use an AMQP 1.0 "
+        "client or shovel to preserve them."
+    ),
+    "user_id": gettext_noop(
+        "Messages with the user_id of another user: at least %s. The property is removed, because RabbitMQ would "
+        "reject them. Give the console's RabbitMQ user the impersonator tag to preserve it."
+    ),
+    "routing_headers": gettext_noop(
+        "Messages with a CC or BCC header: at least %s. These headers are removed, because RabbitMQ would route "
+        "copies to the queues that they name. Accept this risk if consumers do not read them."
+    ),
+}
+
+
+def describe_alteration(alteration: Alteration, messages: int) -> str:
+    """Return the affected property, the reason and the remedy."""
+    return _(_DESCRIPTIONS[alteration]) % f"{messages:,}"
+
+
+def describe_stop(alterations: Iterable[Alteration]) -> str:
+    """Return the error of a run that has reached a message with ``alterations`` that were not accepted."""
+    return joined(
+        " ",
+        (
+            _("Stopped before a message that would be altered. It and the later messages were not sent."),
+            *(describe_alteration(alteration, 1) for alteration in alterations),
+            _("To proceed anyway, accept the risk (accept_risks: %s).") % "alteration",
+        ),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class ClientPublisher:
+    """The console as an AMQP 0-9-1 client of RabbitMQ. Plans and runs share these rules, so they cannot differ.
+
+    ``is_impersonator`` is called only for a message with the ``user_id`` of another user.
+    """
+
+    user: str
+    is_impersonator: Callable[[], bool] = lambda: False
+
+    def alterations(self, properties: Mapping[str, Any]) -> list[Alteration]:
+        """Return the alterations of a message with ``properties``, which include ``headers``."""
+        headers = properties.get("headers") or {}
+        applies: dict[Alteration, bool] = {
+            "amqp10": is_converted(properties.get("type"), headers),
+            "user_id": not self._can_keep(properties.get("user_id")),
+            "routing_headers": not COPIES.isdisjoint(headers),
+        }
+        return [alteration for alteration, is_altered in applies.items() if is_altered]
+
+    def prepare(self, header: bytes, body_bytes: int) -> bytes:
+        """Return a content header without the properties that ``alterations`` reports as removed."""
+        stripped = as_user(header, body_bytes, self.user)
+        return annotate(header if stripped == header or self.is_impersonator() else stripped, {}, COPIES)
+
+    def _can_keep(self, user_id: object) -> bool:
+        return user_id is None or user_id == self.user or self.is_impersonator()
+
+
+def properties_of(header: bytes) -> dict[str, Any]:
+    """Decode the properties of a content header that decide whether a transfer is safe."""
+    properties = decode_properties(header)
+    return {
+        name: getattr(properties, name) for name in ("priority", "expiration", "user_id", "type", "headers")
+    }
+
+
+@dataclass(slots=True)
+class MessageSummary:
+    """The properties of the inspected messages of a selection."""
+
+    inspected: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
+    """Messages by routing key or by destination queue. May omit some messages if there are very many keys."""
+    sizes: Counter[str] = field(default_factory=Counter)
+    """Bytes of bodies, by the keys of ``counts``."""
+    priorities: set[int] = field(default_factory=set)
+    alterations: Counter[Alteration] = field(default_factory=Counter)
+    has_deduplication_header: bool = False
+
+    def add(
+        self, key: str, size: int, properties: Mapping[str, Any], publisher: ClientPublisher | None
+    ) -> None:
+        """Count a message. ``publisher`` is the result of ``Cluster.client_publisher``."""
+        self.inspected += 1
+        self.counts[key] += 1
+        self.sizes[key] += size
+        priority = properties.get("priority")
+        self.priorities.add(priority if isinstance(priority, int) else 0)
+        self.has_deduplication_header |= DEDUPLICATION_HEADER in (properties.get("headers") or ())
+        if publisher is not None:
+            self.alterations.update(publisher.alterations(properties))

@@ -1,0 +1,292 @@
+"""Messages that would be altered, or that RabbitMQ cannot convert to AMQP 0-9-1, are reported and stay intact."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pika
+import pytest
+
+from brokers.adapters.administration import Permission
+from brokers.adapters.amqp10 import UnconvertibleMessage
+from brokers.adapters.base import NotFound
+from brokers.adapters.rabbitmq import retained
+from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
+from brokers.backups import schedule
+from brokers.models import Cluster, Operation
+from brokers.operations import KINDS, move_way, redrive, restore_alterations, runner, to_quorum, worker
+from brokers.operations.base import Impossible, Plan
+from brokers.operations.risks import types_of
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
+from tests.cluster.harness import Cluster as EmbeddedNodes
+from tests.operations import end_of, to_the_end
+from tests.patience import until
+from tests.peers.amqp10 import amqp10_connection, require_proton
+
+SOURCE, TARGET = "source", "target"
+UNCONVERTIBLE: dict[str, Any] = {"body": b"x", "inferred": True, "properties": {"id": uuid.UUID(int=1)}}
+CAUSE = "queue 'source'.*UUID.*AMQP 1.0 client"
+
+
+@dataclass(frozen=True)
+class Broker:
+    """A cluster with a virtual host that belongs to one test."""
+
+    row: Cluster
+    port: int
+    vhost: str
+
+    @contextmanager
+    def channel(self) -> Iterator[Any]:
+        with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", self.port, self.vhost)) as client:
+            channel = client.channel()
+            channel.confirm_delivery()
+            yield channel
+
+    def declare(self, name: str, queue_type: str = "classic", key: str = "", **arguments: Any) -> None:
+        given = {f"x-{name.replace('_', '-')}": value for name, value in arguments.items()}
+        with self.channel() as channel:
+            channel.queue_declare(name, durable=True, arguments={"x-queue-type": queue_type, **given})
+            channel.queue_bind(name, "amq.topic", key or f"{name}.#")
+        until(
+            lambda: (self.vhost, name) in {q.key for q in self.row.adapter().snapshot().queues},
+            "it is listed",
+        )
+
+    def publish(self, numbers: Iterable[int], **properties: Any) -> None:
+        with self.channel() as channel:
+            for number in numbers:
+                given = pika.BasicProperties(delivery_mode=2, **properties)
+                channel.basic_publish("amq.topic", f"{SOURCE}.{number}", str(number), given)
+
+    def publish_amqp10(self, **fields: Any) -> None:
+        with amqp10_connection(self.port, self.vhost) as connection:
+            connection.create_sender(f"/queues/{SOURCE}").send(
+                require_proton().Message(durable=True, **fields)
+            )
+
+    def count(self, name: str) -> int:
+        with self.channel() as channel:
+            return int(channel.queue_declare(name, passive=True).method.message_count)
+
+    def properties(self, name: str) -> list[Any]:
+        with self.channel() as channel:
+            return [
+                properties for _method, properties, _body in islice(channel.consume(name), self.count(name))
+            ]
+
+    def plan(self, kind: str, **params: Any) -> Plan:
+        return KINDS[kind].plan(self.row, self.row.adapter(), self._params(kind, params))
+
+    def order(self, kind: str, **params: Any) -> Operation:
+        return runner.order(KINDS[kind], self.row, self._params(kind, params))
+
+    def _params(self, kind: str, params: dict[str, Any]) -> dict[str, Any]:
+        if kind == "restore":
+            return params
+        if kind == "to-quorum":
+            return {"queues": [[self.vhost, SOURCE]], **params}
+        return {"vhost": self.vhost, "name": SOURCE, **params}
+
+
+@contextmanager
+def _broker(row: Cluster, port: int, vhost: str, *users: str) -> Iterator[Broker]:
+    administration = row.adapter().administration()
+    administration.set_vhost(vhost)
+    for user in ("guest", *users):
+        administration.set_permission(Permission(user, vhost, ".*", ".*", ".*"))
+    yield Broker(row, port, vhost)
+    administration.delete_vhost(vhost)
+
+
+@pytest.fixture
+def shop(
+    db: None,
+    rabbit: RabbitCluster,
+    release: Release,
+    options: dict[str, Any],
+    cluster: Any,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Iterator[Broker]:
+    """RabbitMQ, in which the console has a user of its own that is named like the virtual host."""
+    if release is not REFERENCE:
+        pytest.skip("These tests cover behavior of RabbitMQ 4.2.")
+    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
+    monkeypatch.setattr(to_quorum, "LISTED", 0.0)
+    name = f"republish-{uuid.uuid4().hex[:8]}"
+    cluster.administration().set_user(name, password="secret", tags=["administrator"])
+    given = {**options, "user": name, "password": "secret"}
+    row = Cluster.objects.create(slug="shop", name="Shop", kind=Cluster.Kind.RABBITMQ, settings=given)
+    with _broker(row, rabbit.ports[0], name, name) as broker:
+        yield broker
+    cluster.administration().delete_user(name)
+
+
+@pytest.fixture
+def embedded(shop: Broker, nodes: EmbeddedNodes, settings: Any) -> Iterator[Broker]:
+    settings.MQ_HOME = Path(nodes.config.home)
+    with _broker(Cluster.objects.get(slug="local"), nodes.config.nodes[0].amqp, shop.vhost) as broker:
+        yield broker
+
+
+@pytest.mark.parametrize(("name", "source_type"), [("shop", "stream"), ("embedded", "quorum")])
+def test_a_replay_inspects_the_whole_selection(
+    shop: Broker, embedded: Broker, name: str, source_type: str
+) -> None:
+    broker = shop if name == "shop" else embedded
+    broker.declare(SOURCE, source_type)
+    broker.declare(TARGET, "quorum")
+    broker.declare("unrelated", max_length=20)
+    broker.publish(range(150))
+    assert broker.plan("replay", to_queue=TARGET).risks == ()
+    assert broker.plan("replay", to_exchange="amq.topic").risks == ()
+    broker.publish([150], priority=9, headers={"x-deduplication-header": "a"})
+    plan = broker.plan("replay", to_queue=TARGET)
+    assert (plan.params["count"], plan.params["priorities"]) == (151, [0, 9])
+    assert any("x-deduplication-header is removed" in warning for warning in plan.warnings)
+
+
+def test_a_replay_does_not_alter_a_late_amqp10_message(shop: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.declare(SOURCE, "stream")
+    shop.declare(TARGET)
+    shop.publish(range(150))
+    shop.publish_amqp10(body={"k": [1]}, subject="s")
+    shop.publish([151])
+    assert "published with AMQP 1.0" in shop.plan("replay", to_queue=TARGET).refusal
+    monkeypatch.setattr(retained, "INSPECTION_TIMEOUT_S", 0.0)
+    operation = end_of(shop.order("replay", to_queue=TARGET))
+    assert "Position 150: Stopped before a message that would be altered" in operation.error
+    assert (operation.state, operation.result["published"], shop.count(TARGET)) == ("failed", 150, 150)
+    to_the_end(shop.order("replay", to_queue=TARGET, first=150, accept_risks=["alteration"]))
+    assert shop.count(TARGET) == 152
+
+
+def test_a_redrive_stops_before_an_uninspected_alteration(
+    shop: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.declare(SOURCE)
+    shop.declare(TARGET)
+    shop.publish(range(5))
+    shop.publish([5], headers={"CC": ["nowhere"]})
+    shop.publish([6])
+    assert "CC or BCC" in shop.plan("redrive", queue=TARGET).refusal
+    monkeypatch.setattr(redrive, "INSPECTION_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(redrive, "MIN_INSPECTED", 0)
+    monkeypatch.setattr(redrive, "INSPECTION_PAGE_SIZE", 2)
+    operation = end_of(shop.order("redrive", queue=TARGET))
+    assert "Stopped before a message that would be altered" in operation.error
+    assert (operation.state, operation.result["done"], shop.count(TARGET)) == ("failed", 5, 5)
+    until(lambda: shop.count(SOURCE) == 2, "the other messages are requeued")
+    to_the_end(shop.order("redrive", queue=TARGET, accept_risks=["alteration"]))
+    assert not any("CC" in properties.headers for properties in shop.properties(TARGET))
+
+
+def test_user_id_is_a_risk_unless_the_console_is_an_impersonator(
+    shop: Broker, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.MQ_BACKUPS = str(tmp_path)
+    shop.declare(SOURCE)
+    shop.declare("log", "stream", key="#")
+    shop.declare(TARGET)
+    shop.publish([0], user_id="guest")
+    until(lambda: shop.row.adapter().queue(shop.vhost, "log").led, "the stream has a leader")
+    backup = to_the_end(schedule.start(shop.row, [[shop.vhost, "log"]], begin=False)).backup.name
+    operations: dict[str, dict[str, Any]] = {
+        "redrive": {"queue": TARGET},
+        "replay": {"name": "log", "to_queue": TARGET},
+        "restore": {"backup": backup, "prefix": "restored."},
+    }
+    for kind, params in operations.items():
+        assert "impersonator tag" in shop.plan(kind, **params).refusal
+    with monkeypatch.context() as patched:
+        patched.setattr(restore_alterations, "INSPECTION_TIMEOUT_S", -1.0)
+        assert "impersonator tag" in end_of(shop.order("restore", **operations["restore"])).error
+    with pytest.raises(NotFound):
+        shop.row.adapter().queue(shop.vhost, "restored.log")
+    shop.row.adapter().administration().set_user(shop.vhost, tags=["administrator", "impersonator"])
+    for kind, params in operations.items():
+        to_the_end(shop.order(kind, **params))
+    assert [properties.user_id for properties in shop.properties(TARGET)] == ["guest", "guest"]
+
+
+def test_the_embedded_cluster_preserves_user_id_and_cc(embedded: Broker) -> None:
+    embedded.declare(SOURCE, "quorum")
+    embedded.declare(TARGET, "quorum")
+    embedded.publish([0], user_id="guest", headers={"CC": ["nowhere"]})
+    to_the_end(embedded.order("replay", to_queue=TARGET))
+    to_the_end(embedded.order("redrive", queue=TARGET))
+    received = [(properties.user_id, properties.headers["CC"]) for properties in embedded.properties(TARGET)]
+    assert received == [("guest", ["nowhere"])] * 2
+
+
+def _fill_with_unconvertible(shop: Broker, queue_type: str, **arguments: Any) -> None:
+    shop.declare(SOURCE, queue_type, **arguments)
+    shop.publish(range(3))
+    shop.publish_amqp10(**UNCONVERTIBLE)
+    shop.publish(range(3))
+    until(
+        lambda: shop.row.adapter().queue(shop.vhost, SOURCE).messages == 7, "the statistics show the messages"
+    )
+
+
+def test_every_reader_names_an_unconvertible_message(
+    shop: Broker, embedded: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _fill_with_unconvertible(shop, "classic")
+    adapter, key = shop.row.adapter(), (shop.vhost, SOURCE)
+    monkeypatch.setattr(RabbitMQShovels, "supports_local", lambda self: False)
+    with pytest.raises(UnconvertibleMessage, match=CAUSE):
+        adapter.messages().peek(key)
+    readers: list[tuple[str, dict[str, Any]]] = [
+        ("redrive", {}),
+        ("redrive", {"search": "x"}),
+        ("discard", {}),
+        ("to-quorum", {}),
+        ("move-queue", {"to_cluster": "local"}),
+        ("move-vhost", {"to_cluster": "local"}),
+    ]
+    for kind, params in readers:
+        until(lambda: shop.count(SOURCE) == 7, "the messages are requeued")
+        with pytest.raises((Impossible, UnconvertibleMessage), match=CAUSE):
+            shop.order(kind, **params)
+    assert "UUID" in adapter.dead_letters().groups(key).closed
+    with pytest.raises(NotFound):
+        embedded.row.adapter().queue(*key)
+
+
+@pytest.mark.parametrize("is_inspected_by_plan", [True, False])
+def test_a_local_shovel_converts_a_queue_with_an_unconvertible_message(
+    shop: Broker, is_inspected_by_plan: bool
+) -> None:
+    arguments: dict[str, Any] = {} if is_inspected_by_plan else {"max_length": 1000}
+    _fill_with_unconvertible(shop, "classic", **arguments)
+    if not is_inspected_by_plan:
+        assert "UUID" in end_of(shop.order("to-quorum")).error
+    plan = shop.plan("to-quorum")
+    assert types_of(plan.risks) == ["reordering"]
+    assert any("UUID" in warning for warning in plan.warnings)
+    to_the_end(shop.order("to-quorum", accept_risks=["reordering"]))
+    assert (shop.row.adapter().queue(shop.vhost, SOURCE).type, shop.count(SOURCE)) == ("quorum", 7)
+
+
+def test_a_failed_move_names_the_conversion_and_duplicates(
+    shop: Broker, embedded: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move_way, "APART", 3.0)
+    _fill_with_unconvertible(shop, "quorum", delivery_limit=8)
+    operation = end_of(
+        shop.order("move-queue", to_cluster="local", accept_risks=["alteration", "reordering"])
+    )
+    assert operation.state == "failed"
+    assert "UUID" in operation.error
+    assert "duplicates" in operation.error
+    until(
+        lambda: shop.count(SOURCE) >= 4,
+        "the unconvertible message and the later ones are still in the source",
+    )
