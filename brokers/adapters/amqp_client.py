@@ -131,7 +131,7 @@ def as_user(header: bytes, size: int, user: str) -> bytes:
     start = place_of(header, USER_ID)
     if start is None or header[start + 1 : start + 1 + header[start]] == user.encode():
         return header
-    # RabbitMQ lets nobody publish in another one's name. The property is cut out, because encoding the header
+    # RabbitMQ rejects the user_id of another user. The property is cut out, because encoding the header
     # again would change the wire types of its fields.
     class_id, weight, _size, flags = HEADER.unpack_from(header)
     fixed_part = HEADER.pack(class_id, weight, size, flags & ~USER_ID)

@@ -1,4 +1,4 @@
-"""How a queue treats the messages that it receives, given its type, its arguments and the policies in effect."""
+"""The behavior of a queue, derived from its type, its arguments and the policies in effect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How publishing a stored message again alters it, and the summary of a selection that plans are based on."""
+"""The alterations that republishing causes to stored messages, and the summary of a selection for plans."""
 
 from __future__ import annotations
 

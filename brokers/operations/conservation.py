@@ -61,8 +61,6 @@ class Tally:
     """Messages that the operation had to deliver."""
     arrived: int | None
     """Messages that the destination is known to have received and not dropped; None if that cannot be read."""
-    left_in_source: int = 0
-    """Delivered messages that should have been removed from the source, but are still there."""
     possible_cause: str = ""
     """The setting that may have dropped messages, if a shortfall can also have a harmless explanation."""
 
@@ -247,7 +245,7 @@ def _has_no_removals(queue: Queue, baseline: Baseline) -> bool:
 
 
 def reconcile(tally: Tally) -> Iterator[str]:
-    """Yield a sentence for each count of ``tally`` that shows missing or duplicated messages."""
+    """Yield a sentence if ``tally`` shows missing messages."""
     values = {"queue": tally.queue, "expected": f"{tally.expected:,}"}
     if tally.arrived is None:
         yield (
@@ -262,9 +260,6 @@ def reconcile(tally: Tally) -> Iterator[str]:
             ) % {**values, "cause": tally.possible_cause}
         else:
             yield _("%(queue)s: %(missing)s of %(expected)s messages are missing.") % values
-    if tally.left_in_source:
-        values["left"] = f"{tally.left_in_source:,}"
-        yield _("%(queue)s still holds messages that were already delivered: %(left)s.") % values
 
 
 def exceeded_limit(transfer: Transfer) -> str:

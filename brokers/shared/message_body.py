@@ -70,7 +70,7 @@ class Reading(NamedTuple):
 
     @property
     def is_json(self) -> bool:
-        """Whether ``text`` is in JSON notation, which is also used for the binary formats."""
+        """True if ``text`` is in JSON notation, which is also used for the binary formats."""
         return self.text is not None and self.form != "text"
 
 

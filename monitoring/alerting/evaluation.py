@@ -38,7 +38,7 @@ ASLEEP: Final = timedelta(seconds=60)
 STEPS: Final = 60
 """Points of a window that is looked back on, and looks at a rule that looks back in its window."""
 ONSET_WINDOWS: Final = 30
-"""How far back the start of a change is looked for, in windows of the rule."""
+"""The length of the history that is searched for the start of a change, in windows of the rule."""
 ONSET_POINTS_PER_WINDOW: Final = 8
 
 

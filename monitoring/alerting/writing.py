@@ -20,7 +20,7 @@ from monitoring.rules.grouping import GRACE, Member, causes
 from monitoring.rules.states import FLAP_SPAN, Course, State, due, step
 
 REFRESH: Final = timedelta(seconds=15)
-"""How often the value of an otherwise unchanged alert is updated."""
+"""The interval at which the value of an otherwise unchanged alert is updated."""
 MAX_EFFECT_REFRESHES: Final = 200
 """Alerts with a cause whose value is updated in one evaluation, stalest first. One cause can have thousands."""
 CHUNK: Final = 500

@@ -123,8 +123,5 @@ def test_quorum_queues_of_rabbitmq_3_are_fifo_and_have_no_default_delivery_limit
 
 def test_reconciliation() -> None:
     assert list(reconcile(Tally("orders", 1000, 1000))) == []
-    assert list(reconcile(Tally("orders", 1000, 100, left_in_source=127))) == [
-        "orders: 900 of 1,000 messages are missing.",
-        "orders still holds messages that were already delivered: 127.",
-    ]
+    assert list(reconcile(Tally("orders", 1000, 100))) == ["orders: 900 of 1,000 messages are missing."]
     assert "could not be counted" in next(reconcile(Tally("orders", 1000, None)))

@@ -136,7 +136,7 @@ class Node:
     is_drain_pending: bool = False
     """The node is in maintenance mode, but still leads queues that another node can take."""
     announced_shutdown: bool | None = None
-    """Whether the node announced a graceful shutdown in its last report. None if that is not known."""
+    """True if the node announced a graceful shutdown in its last report. None if that is not known."""
 
     @property
     def status(self) -> NodeStatus:
