@@ -277,7 +277,7 @@ components:
       properties:
         lines: {type: array, items: {type: string}}
         warnings: {type: array, items: {type: string}}
-        risks: {type: array, description: "The plan is refused unless the parameter accept_risks lists the type of each risk.", items: {type: object, properties: {type: {enum: [loss, reordering, alteration]}, text: {type: string}}}}
+        risks: {type: array, description: "The plan is refused unless the parameter accept_risks lists the type of each risk.", items: {type: object, properties: {type: {enum: [loss, reordering, alteration, duplication]}, text: {type: string}}}}
         refusal: {type: string, description: "Why it can't be done; empty if it can."}
     Begin:
       type: object

@@ -9,6 +9,8 @@ from typing import Final
 
 from brokers.adapters.content import Definitions
 
+PREFETCH: Final = 500
+"""Messages that a shovel has in flight. As many can be duplicated if it is interrupted."""
 PREFIX: Final = "mqconsole-move-"
 """With it begin the names of all that is made for a shovel of this console and goes with it."""
 

@@ -48,6 +48,8 @@ class Transfer:
     """True if later messages are sent while a rejected message waits for its retry, as a shovel does."""
     lacks_dead_letter_exchange: bool = False
     """True if the destination names a dead-letter exchange that exists only at the source."""
+    is_fanned_out: bool = False
+    """True if one publish reaches other queues too. They keep a message that this queue rejects."""
     converted: int = 0
     """Messages known to have lost AMQP 1.0 properties in RabbitMQ's conversion to AMQP 0-9-1."""
 
@@ -124,6 +126,8 @@ def preflight(transfer: Transfer) -> Iterator[Risk]:
     for check in (_priority_risk, _retry_risk):
         if text := check(transfer):
             yield Risk("reordering", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+    if text := _fan_out_risk(transfer):
+        yield Risk("duplication", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
     if transfer.converted:
         yield Risk(
             "alteration",
@@ -286,10 +290,16 @@ def _length_risk(transfer: Transfer) -> str:
     if not limit:
         return ""
     if transfer.behavior.settings.overflow is Overflow.DROP_HEAD:
-        if limit.startswith("max-length-bytes") and None in (transfer.bytes, transfer.destination.bytes):
+        if limit.startswith("max-length-bytes") and transfer.bytes is None:
             text = _(
                 "it drops the oldest messages over its limit (%s), and the total size of the messages is not known "
-                "in advance. Remove the limit or set overflow to reject-publish first."
+                "in advance. Use reject-publish, or accept this risk if the messages are far below the limit."
+            )
+            return text % limit
+        if limit.startswith("max-length-bytes") and transfer.destination.bytes is None:
+            text = _(
+                "it drops the oldest messages over its limit (%s), and its current size is not known while clients "
+                "use it. Try again when it is idle, or accept this risk if it is far below the limit."
             )
             return text % limit
         text = _(
@@ -373,6 +383,17 @@ def _retry_risk(transfer: Transfer) -> str:
         )
         % limit
     )
+
+
+def _fan_out_risk(transfer: Transfer) -> str:
+    can_reject = transfer.is_fanned_out and transfer.behavior.settings.rejects_publishes
+    if not can_reject or not (limit := exceeded_limit(transfer)):
+        return ""
+    text = _(
+        "it rejects messages over its limit (%s), and the other queues behind the exchange then receive them again "
+        "with every retry. Raise the limit, or send to each queue separately."
+    )
+    return text % limit
 
 
 def _priority_risk(transfer: Transfer) -> str:

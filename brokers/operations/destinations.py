@@ -203,6 +203,8 @@ class Destinations:
         source = self._cluster.queue(self._params["vhost"], self._params["name"])
         behaviors = self._cluster.topology().behaviors([source, *queues])
         transfers, priorities = [], self._params["priorities"]
+        has_exchange = bool(self._params.get("exchange") or self._params.get("to_exchange"))
+        copies = sum(load["messages"] for load in self._loads.values())
         for queue in recount_bounded(self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes):
             load, behavior = self._loads[queue.name], behaviors[queue.key]
             transfers.append(
@@ -213,6 +215,7 @@ class Destinations:
                     load["bytes"],
                     source=behavior if queue.name in self._params["returns_to"] else behaviors[source.key],
                     priorities=None if priorities is None else frozenset(priorities),
+                    is_fanned_out=has_exchange and copies > self._params["count"],
                 )
             )
         return transfers
@@ -231,7 +234,11 @@ class Destinations:
         for queue in (transfer.destination for transfer in transfers):
             if queue.name in self._baselines:
                 self._baselines[queue.name] = note_consumers(self._baselines[queue.name], queue)
-        risks = [risk for transfer in transfers for risk in preflight(_remainder(transfer, handled))]
+        remainders = [
+            _remainder(transfer, handled, self._baselines.get(transfer.destination.name))
+            for transfer in transfers
+        ]
+        risks = [risk for remainder in remainders for risk in preflight(remainder)]
         refuse(risk_refusal(risks, self._params))
         # Many destinations make a check slow, and the run must still get most of the time.
         now = time.monotonic()
@@ -261,11 +268,14 @@ class Destinations:
         return queues
 
 
-def _remainder(transfer: Transfer, handled: int) -> Transfer:
+def _remainder(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
     """Return a lower bound of the rest of ``transfer``: each handled message may have gone to its destination."""
     total, queue = transfer.messages or 0, transfer.destination
     messages = max(0, total - handled)
     # Counts are unknown during a leader election, and sizes while messages arrive. Neither is a reason to stop.
     queue = replace(queue, messages=queue.messages or 0, bytes=queue.bytes or 0)
-    size = (transfer.bytes or 0) * messages // max(1, total)
+    size = transfer.bytes or 0
+    if handled:  # Sizes vary, so all growth of the destination is attributed to the transfer.
+        before = baseline["bytes"] if baseline else None
+        size = max(0, (before or 0) + size - (queue.bytes or 0))
     return replace(transfer, destination=queue, messages=messages, bytes=size)

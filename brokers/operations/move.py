@@ -14,7 +14,7 @@ from brokers.adapters.content import Definitions
 from brokers.adapters.listing import ALL
 from brokers.adapters.rabbitmq.policies import policy_of
 from brokers.adapters.rabbitmq.policy_resolution import UNSUPPORTED_KEYS
-from brokers.adapters.shovels import PREFIX, lasting
+from brokers.adapters.shovels import PREFETCH, PREFIX, lasting
 from brokers.adapters.topology import RESERVED_PREFIX, Binding, Policy, Topology
 from brokers.backups.difference import Names, difference, listed
 from brokers.operations import counted
@@ -63,7 +63,7 @@ from brokers.operations.risks import ACCEPT_RISKS, Risk
 from brokers.shared.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
-from brokers.shared.translatable import gettext_lazy, gettext_noop
+from brokers.shared.translatable import gettext_lazy, gettext_noop, joined
 
 
 class Move(MessageTransfer):
@@ -83,11 +83,24 @@ class Move(MessageTransfer):
         return find_leftovers(Passage.of(cluster, params), result)
 
 
+def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
+    if not result.get("interrupted"):
+        return summary
+    text = _(
+        "The transfer of %(queues)s was interrupted, which can duplicate up to %(count)s messages each time."
+    )
+    return joined(" ", (summary, text % {"queues": some(result["interrupted"]), "count": PREFETCH}))
+
+
 def _with_inspection(plan: Plan, row: models.Cluster, passage: Passage, queues: Sequence[Queue]) -> Plan:
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(passage.source, queues)
     refuse(unconvertible_notice(contents))
-    lines = list(describe_inspection(passage.source, contents))
+    lines = [
+        _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
+        % PREFETCH,
+        *describe_inspection(passage.source, contents),
+    ]
     risks = list(alteration_risks(passage.source, queues, contents, lossy_publishers(passage)))
     if row.kind == models.Cluster.Kind.RABBITMQ:
         lines.append(
@@ -219,10 +232,14 @@ class MoveQueue(QueueKind, Move):
             "cluster": passage.there,
             "failed": {},
             "baselines": cursor["baselines"],
+            "interrupted": cursor["interrupted"],
         }
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"left": cursor.get("left")}
+        return {name: cursor.get(name) for name in ("left", "interrupted")}
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _with_duplicates_notice(super().summary(result), result)
 
 
 MOST: Final = 1000
@@ -380,11 +397,12 @@ class MoveVHost(Move):
 
     def so_far(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """How many queues were to move, what is left in which, and why some did not."""
-        return {name: cursor.get(name) for name in ("queues", "left", "failed", "conflicts")}
+        return {name: cursor.get(name) for name in ("queues", "left", "failed", "conflicts", "interrupted")}
 
     def summary(self, result: Mapping[str, Any]) -> str:
         moved = counted.queues(result["queues"] - len(result.get("failed") or ()))
-        return _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
+        text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
+        return _with_duplicates_notice(text, result)
 
 
 def _policies(definitions: Definitions) -> Iterator[Policy]:

@@ -126,6 +126,10 @@ class MoveRun:
         self._baselines: dict[str, dict[str, Any]] = dict(cursor.get("baselines", {}))
         self._limits: dict[str, int | None] = dict(cursor.get("limits", {}))
         """The ``max-length`` of each destination at the time when its shovel was started."""
+        self._interrupted: set[str] = set(cursor.get("interrupted", ()))
+        """Queues whose shovel stopped with unacknowledged messages, which the next one transfers again."""
+        self._was_connected: set[str] = set()
+        self._previously_busy: set[str] = set(cursor.get("busy", ()))
 
     def steps(self) -> Generator[Step, None, dict[str, Any]]:
         """Yield a step per poll, and return the last cursor."""
@@ -144,6 +148,9 @@ class MoveRun:
         started = passage.started()
         pairs = self._read_queues()
         is_connected = self._check_connections(started)
+        # A pause removes the shovels between two runs.
+        self._interrupted |= {name for name in self._previously_busy if self._ways[name].name not in started}
+        self._previously_busy = set()
         # A count that is unknown is not zero.
         unknown = sum(None in (source.messages, destination.messages) for source, destination in pairs)
         pairs = [pair for pair in pairs if None not in (pair[0].messages, pair[1].messages)]
@@ -160,6 +167,7 @@ class MoveRun:
             activity=sum(sum(source.counts.values()) for source in sources),
             has_shovels=has_started or bool(started),
         )
+        busy = [source.name for source in sources if source.messages]
         if self._progress.should_stop_shovels:
             passage.stop_shovels()
         users = Users.of(sources, passage.source, passage.name)
@@ -168,6 +176,8 @@ class MoveRun:
             "outages": dict(self._outages),
             "baselines": dict(self._baselines),
             "limits": dict(self._limits),
+            "busy": busy,
+            "interrupted": sorted(self._interrupted),
             "rows": _progress_rows(sources, users),
         }
         return self._progress.step({**self._cursor, **state}, users, is_connected=is_connected)
@@ -197,6 +207,10 @@ class MoveRun:
         for name, way in self._ways.items():
             if name in self._failed or way.name not in started:
                 continue
+            if way.name in connected:
+                self._was_connected.add(name)
+            elif name in self._was_connected:
+                self._interrupted.add(name)
             if current := outage(previous.get(name, []), now, connected=way.name in connected):
                 self._outages[name] = current
                 if current[0] > move_way.APART:
@@ -259,11 +273,13 @@ class MoveRun:
             limit = transfer.behavior.settings.max_length
             if way.name in started:
                 if capacity is not None and (capacity <= 0 or limit != self._limits.get(source.name, limit)):
+                    self._interrupted.add(source.name)
                     way.close()  # Its message count is out of date. The next poll starts it again if there is room.
                 continue
             if not source.ready or time.monotonic() > deadline:
                 continue
             self._limits[source.name] = limit
+            self._was_connected.discard(source.name)
             if not started and not has_started:
                 self._passage.open()
             delivery_limit = transfer.source.settings.delivery_limit if transfer.source else None

@@ -11,12 +11,13 @@ from brokers.operations.parameters import Schema, optional
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import gettext_noop, joined
 
-RiskType = Literal["loss", "reordering", "alteration"]
+RiskType = Literal["loss", "reordering", "alteration", "duplication"]
 
 RISK_LABELS: Final[Mapping[RiskType, str]] = {
     "loss": gettext_noop("I accept that messages can be lost"),
     "reordering": gettext_noop("I accept that messages can be reordered"),
     "alteration": gettext_noop("I accept that messages can be altered"),
+    "duplication": gettext_noop("I accept that messages can be duplicated"),
 }
 """The labels of the checkboxes in a dialog."""
 ACCEPT_RISKS: Final[Schema] = optional({"type": "array", "items": {"enum": list(RISK_LABELS)}}, [])

@@ -62,7 +62,7 @@ def test_a_size_is_unknown_when_the_statistics_describe_other_messages() -> None
     destination = queue(present=1, max_length_bytes=10**6)
     assert [destination.with_counts(ready, 0).bytes for ready in (0, 1, 10)] == [0, 10, None]
     [risk] = preflight(Transfer(destination.with_counts(10, 0), behavior(destination), 1, 1))
-    assert "not known in advance" in risk.text
+    assert "its current size is not known" in risk.text
 
 
 def problems(destination: Queue, depth: int, after: dict[str, Any] | None = None, **options: bool) -> str:

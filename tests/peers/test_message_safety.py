@@ -317,3 +317,16 @@ def test_an_incomplete_export_is_partial_and_keeps_its_file(broker: Broker) -> N
     assert end_of(operation).problems == ["1 of 5 selected messages are not in the export file."]
     export.drop_old()
     assert export.path_of(operation.pk).read_bytes().count(b"\n") == 4
+
+
+@pytest.mark.parametrize("kind", ["redrive", "replay"])
+def test_a_rejecting_queue_behind_a_shared_exchange_is_a_duplication_risk(broker: Broker, kind: str) -> None:
+    broker.channel.exchange_declare("fan", "fanout")
+    for name, arguments in (("open", None), ("small", {"x-max-length": 5, "x-overflow": "reject-publish"})):
+        broker.declare(name, arguments)
+        broker.channel.queue_bind(name, "fan")
+    broker.declare("source", {"x-queue-type": "stream"} if kind == "replay" else None)
+    broker.publish("source", 20)
+    plan = broker.plan(kind, "source", **{"exchange" if kind == "redrive" else "to_exchange": "fan"})
+    assert [risk.type for risk in plan.risks] == ["duplication"]
+    assert "small" in plan.refusal

@@ -16,7 +16,7 @@ import pytest
 from django.utils import timezone
 
 from brokers.adapters.administration import Permission
-from brokers.adapters.rabbitmq.shovels import PREFETCH
+from brokers.adapters.shovels import PREFETCH
 from brokers.adapters.topology import Policy
 from brokers.models import Cluster, Operation
 from brokers.operations import move_way, runner, worker
@@ -58,8 +58,8 @@ class End:
             channel = connection.channel()
             count = channel.queue_declare("orders", passive=True).method.message_count
             for delivery, _, _ in islice(channel.consume("orders"), count):
+                channel.basic_ack(delivery.delivery_tag)  # A quorum queue limits the prefetch to 2,000.
                 yield int(delivery.routing_key.partition(".")[2]), delivery.redelivered
-            channel.basic_ack(0, multiple=True)
 
     def left_behind(self) -> list[str]:
         """What a move has made here and not taken away."""
@@ -113,6 +113,7 @@ def test_a_queue_moves_to_rabbitmq_and_back(ends: tuple[End, End]) -> None:
     operation = begin(embedded, rabbit)
     embedded.publish(range(COUNT, COUNT + 100))  # by a program that still uses the old place
     assert end_of(operation).state == "done", operation.error
+    assert "interrupted" not in operation.step
     assert [embedded.left_behind(), rabbit.left_behind()] == [[], []]
     rabbit.publish(range(COUNT + 100, COUNT + 200))
 
@@ -121,6 +122,18 @@ def test_a_queue_moves_to_rabbitmq_and_back(ends: tuple[End, End]) -> None:
     assert [embedded.left_behind(), rabbit.left_behind()] == [[], []]
     assert list(rabbit.take()) == []
     assert list(embedded.take()) == [(number, False) for number in range(COUNT + 200)]
+
+
+def test_a_paused_move_reports_possible_duplicates(ends: tuple[End, End]) -> None:
+    embedded, rabbit = ends
+    embedded.publish(range(COUNT))
+    operation = begin(embedded, rabbit)
+    worker.pause(operation)
+    worker.work(operation.pk)
+    worker.resume(operation)
+    assert end_of(operation).state == "done", operation.error
+    assert "The transfer of orders was interrupted" in operation.step
+    assert {number for number, _is_redelivered in rabbit.take()} == set(range(COUNT))
 
 
 def test_a_move_whose_worker_died_is_cancelled_by_another(ends: tuple[End, End]) -> None:

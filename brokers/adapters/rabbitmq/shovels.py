@@ -12,11 +12,9 @@ from brokers.adapters.rabbitmq.management import Management, understood
 from brokers.adapters.rabbitmq.model import Row
 from brokers.adapters.rabbitmq.refusals import SHOVEL
 from brokers.adapters.rabbitmq.releases import LOCAL_SHOVELS, version_of
-from brokers.adapters.shovels import PREFIX, Endpoint, ShovelRoute, Shovels
+from brokers.adapters.shovels import PREFETCH, PREFIX, Endpoint, ShovelRoute, Shovels
 from brokers.shared.translatable import gettext as _
 
-PREFETCH: Final = 500
-"""Messages that are under way at a time: as many may come twice when a connection breaks."""
 _LOGIN: Final = re.compile(r"//[^/@\s]*@")
 _URI_VHOST: Final = re.compile(r"//[^/?]*/([^?]+)")
 _LINK_TARGET: Final = re.compile(r"/(queue|exchange)s/([^/]+)")
