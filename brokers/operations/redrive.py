@@ -467,7 +467,8 @@ def choose(params: Params, letters: DeadLetters) -> tuple[dict[str, Any], list[s
     if params.get("edit") and len(params.get("positions") or ()) != 1:
         closed = closed or _("Only a single message can be edited.")
     no_match = joined(" ", (_("No message is left of those you have chosen."), *search_warnings(fixed)))
-    refuse(empty or closed or ("" if fixed["count"] else no_match))
+    # The count of a queue that cannot be browsed comes from statistics, and does not prove that it is empty.
+    refuse(closed or empty or ("" if fixed["count"] else no_match))
     return fixed, sorted(died_in - {""})
 
 
