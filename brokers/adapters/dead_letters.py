@@ -106,8 +106,8 @@ class Done:
     """Other queues of the vhost that the batch's messages may come to when they die where they were sent."""
     unsure: bool = False
     """Whether they went out marked as possibly sent before."""
-    anew: bool = False
-    """Whether the run began with the oldest message again: all that it left before is in ``kept`` once more."""
+    has_restarted: bool = False
+    """True if the run started again at the oldest message, so that ``kept`` repeats earlier batches."""
 
 
 class DeadLetters(ABC):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypedDict, final
 
@@ -17,7 +17,7 @@ from brokers.adapters.base import Cluster, Queue, QueueKey
 from brokers.adapters.queue_behavior import Priorities
 from brokers.adapters.topology import Overflow, QueueBehavior
 from brokers.operations.base import LongKind, Params
-from brokers.operations.risks import Risk
+from brokers.operations.risks import Risk, RiskType
 from brokers.shared.naming import queue_name
 from brokers.shared.translatable import gettext as _
 
@@ -113,26 +113,25 @@ def preflight(transfer: Transfer) -> Iterator[Risk]:
     if transfer.messages == 0:
         return
     name = queue_name(*transfer.destination.key)
-    for check in (
-        _length_risk,
-        _ttl_risk,
-        _expiry_risk,
-        _deduplication_risk,
-        _delivery_limit_risk,
-        _dead_letter_risk,
-    ):
+    checks: tuple[tuple[RiskType, Callable[[Transfer], str]], ...] = (
+        ("loss", _length_risk),
+        ("loss", _ttl_risk),
+        ("loss", _expiry_risk),
+        ("loss", _deduplication_risk),
+        ("loss", _delivery_limit_risk),
+        ("loss", _dead_letter_risk),
+        ("reordering", _priority_risk),
+        ("reordering", _retry_risk),
+        ("duplication", _fan_out_risk),
+        ("alteration", _conversion_risk),
+    )
+    for risk_type, check in checks:
         if text := check(transfer):
-            yield Risk("loss", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
-    for check in (_priority_risk, _retry_risk):
-        if text := check(transfer):
-            yield Risk("reordering", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
-    if text := _fan_out_risk(transfer):
-        yield Risk("duplication", _("%(queue)s: %(text)s") % {"queue": name, "text": text})
-    if transfer.converted:
-        yield Risk(
-            "alteration",
-            _("%(queue)s: %(text)s") % {"queue": name, "text": conversion_notice(transfer.converted)},
-        )
+            yield Risk(risk_type, _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+
+
+def _conversion_risk(transfer: Transfer) -> str:
+    return conversion_notice(transfer.converted) if transfer.converted else ""
 
 
 def conversion_notice(messages: int) -> str:

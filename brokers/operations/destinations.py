@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Final, TypedDict
 
 from brokers.adapters.base import Cluster, NotFound, NotNow, Queue, QueueKey, Refused
-from brokers.adapters.listing import ALL, Query
+from brokers.adapters.listing import all_rows
 from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
 from brokers.adapters.topology import Binding, Topology
 from brokers.operations.base import Job, Params, refuse
@@ -145,7 +145,7 @@ def _reachable(topology: Topology, vhost: str, start: str) -> tuple[set[str], se
         except NotFound:  # an alternate exchange does not have to exist
             continue
         types.add(exchange.type)
-        bindings = list(_bindings_from(topology, vhost, exchange.name))
+        bindings = _bindings_from(topology, vhost, exchange.name)
         queues |= {binding.destination for binding in bindings if binding.kind == "queue"}
         following = {binding.destination for binding in bindings if binding.kind != "queue"}
         following |= {exchange.alternate} if exchange.alternate else set()
@@ -154,11 +154,8 @@ def _reachable(topology: Topology, vhost: str, start: str) -> tuple[set[str], se
     return queues, types
 
 
-def _bindings_from(topology: Topology, vhost: str, exchange: str) -> Iterator[Binding]:
-    page = topology.bindings(vhost, source=exchange)
-    yield from page.rows
-    for first in range(ALL.count, page.total, ALL.count):
-        yield from topology.bindings(vhost, source=exchange, query=Query(first=first, count=ALL.count)).rows
+def _bindings_from(topology: Topology, vhost: str, exchange: str) -> list[Binding]:
+    return all_rows(lambda query: topology.bindings(vhost, source=exchange, query=query))
 
 
 def planned(loads: Mapping[str, Load], sample: Sample, origins: Iterable[str]) -> dict[str, Any]:

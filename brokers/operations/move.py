@@ -11,11 +11,11 @@ from typing import Any, ClassVar, Final
 from brokers import models
 from brokers.adapters.base import Cluster, NotFound, Queue, Refused
 from brokers.adapters.content import Definitions
-from brokers.adapters.listing import ALL
+from brokers.adapters.listing import all_rows
 from brokers.adapters.rabbitmq.policies import policy_of
 from brokers.adapters.rabbitmq.policy_resolution import UNSUPPORTED_KEYS
 from brokers.adapters.shovels import PREFETCH, PREFIX, lasting
-from brokers.adapters.topology import RESERVED_PREFIX, Binding, Policy, Topology
+from brokers.adapters.topology import RESERVED_PREFIX, Policy
 from brokers.backups.difference import Names, difference, listed
 from brokers.operations import counted
 from brokers.operations.base import (
@@ -496,7 +496,7 @@ def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> De
     queues = [queue for queue in moving if not queue.durable and lacks("queue", queue.name)]
     bindings = [
         one
-        for one in _bindings(topology, vhost)
+        for one in all_rows(lambda query: topology.bindings(vhost, query=query))
         if (one.kind == "exchange" or one.destination in names)
         and (lacks("exchange", one.source) or lacks(one.kind, one.destination))
     ]
@@ -510,16 +510,6 @@ def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> De
         "bindings": [{**_row(one, *bound), "destination_type": one.kind} for one in bindings],
     }
     return {section: [*rows, *more.get(section, ())] for section, rows in found.items()}
-
-
-def _bindings(topology: Topology, vhost: str) -> list[Binding]:
-    """All of a virtual host, however many."""
-    found: list[Binding] = []
-    while True:
-        page = topology.bindings(vhost, query=replace(ALL, first=len(found)))
-        found += page.rows
-        if not page.rows or len(found) >= page.total:
-            return found
 
 
 def _row(thing: object, *fields: str) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from brokers.operations.conservation import (
 from brokers.operations.inspection import Contents, alteration_risks
 from brokers.operations.move_plan import Users, has_exchange, shovels_of
 from brokers.operations.move_way import DELETED, MoveProgress, Passage, Way, outage
-from brokers.operations.risks import risk_refusal
+from brokers.operations.risks import is_accepted, risk_refusal
 from brokers.shared.translatable import gettext as _
 from brokers.shared.translatable import joined
 
@@ -265,7 +265,7 @@ class MoveRun:
     ) -> bool:
         """Start the missing shovels of the sources that have messages. Return whether any was started."""
         deadline, has_started = time.monotonic() + START_TIMEOUT_S, False
-        accepts_loss = "loss" in (self._params.get("accept_risks") or ())
+        accepts_loss = is_accepted("loss", self._params)
         for source in sources:
             way, transfer = self._ways[source.name], transfers[source.name]
             # Publishers can fill the destination between two polls, so the shovel must stop on its own when full.

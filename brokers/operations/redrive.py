@@ -393,7 +393,7 @@ class RedriveCounts:
         self.may_have_lost_acks |= job.unsure and self.done > 0
 
     def add(self, batch: Done) -> None:
-        if batch.anew:
+        if batch.has_restarted:
             self.kept.clear()
             self.may_have_lost_acks |= not self._is_first_batch
         self._is_first_batch = False

@@ -94,7 +94,7 @@ def test_a_run_that_moves_comes_past_what_can_not_be_sent(cluster: Cluster, prog
     programs.channel.queue_delete(programs.mail)
     batches = redrive(cluster, key, Chosen(cluster.dead_letters().groups(key).end), moves=True)
     assert sum(batch.count for batch in batches) == LETTERS // 2
-    assert all(batch.anew for batch in batches)
+    assert all(batch.has_restarted for batch in batches)
     assert batches[-1].kept == {f"from queue {programs.mail!r}, which is no more": LETTERS // 2}
 
 

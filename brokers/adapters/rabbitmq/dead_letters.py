@@ -204,11 +204,11 @@ class RabbitMQDeadLetters(DeadLetters):
 
     def discard(self, queue: QueueKey, run: str, chosen: Chosen, first: int, count: int) -> Done:
         with self._batch(queue, run, chosen, first) as walk:
-            anew = walk.onward is None
+            has_restarted = walk.onward is None
             walk.refuse_some_copies()
             letters = walk.some(count, BATCH_BYTES)
             walk.taking.settle(letters)
-            return Done(self._next(walk, first, len(letters)), len(letters), anew=anew)
+            return Done(self._next(walk, first, len(letters)), len(letters), has_restarted=has_restarted)
 
     def came_back(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
         try:
