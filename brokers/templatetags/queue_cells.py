@@ -48,12 +48,13 @@ def _queue_type(queue: Queue) -> SafeString:
     ]
     labels += [_("exclusive")] if queue.exclusive else []
     labels += [_("auto-delete")] if queue.auto_delete else []
+    labels += [_("message groups")] if queue.group_header else []
     return _text(", ".join(labels))
 
 
 _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
     "vhost": lambda queue: _text(queue.vhost),
-    "state": lambda queue: _text(status(queue.state)),
+    "state": lambda queue: _text(status(queue.display_state)),
     "type": _queue_type,
     "messages": lambda queue: _number(queue.messages),
     "ready": lambda queue: _number(queue.ready),

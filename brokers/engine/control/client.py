@@ -56,6 +56,7 @@ IDEMPOTENT_METHODS: Final = frozenset(
         "body",
         "browse",
         "browse_count",
+        "message_groups",
         "dead_letter_queues",
         "dead_letter_groups",
         "came_back",

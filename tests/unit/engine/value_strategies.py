@@ -154,6 +154,7 @@ QUEUE_ARGUMENTS: Mapping[bytes, st.SearchStrategy[bytes]] = {
     b"x-delivery-limit": _plausible(-1, *_LIMIT_VALUES),
     b"x-retry-attempts": _plausible(*_LIMIT_VALUES),
     b"x-retry-backoff": _plausible("0", "1,2", "9" * 12, "9" * 20, "²"),
+    b"x-group-header": _plausible("", "g", "k" * 255, "k" * 256),
     b"x-max-priority": _plausible(0, 1, 10, 255, 256),
     b"x-single-active-consumer": _plausible(True, False),
     b"x-message-deduplication": _plausible(True, False),
