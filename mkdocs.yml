@@ -56,6 +56,7 @@ nav:
           - exchanges.md
           - history.md
           - dead-letters.md
+          - frameworks.md
       - Deployment:
           - production.md
           - compose.md

@@ -40,6 +40,7 @@ Capability = Literal[
     "control_traffic",  # Pauses queues, and has delivery rate limits, circuit breakers and message groups.
     "report_replica_lag",  # Reports how far replicas are behind their leader.
     "report_node_load",  # Reports the CPU and disk load of nodes.
+    "read_node_logs",
 ]
 Fault = Literal["kill", "pause", "resume"]
 
