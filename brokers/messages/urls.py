@@ -11,7 +11,7 @@ from brokers.messages.views.history import (
     RetainedMessageView,
 )
 from brokers.messages.views.imports import ImportMessagesView, UploadMessagesView
-from brokers.messages.views.publish import PublishView
+from brokers.messages.views.publish import ExchangePublishView, PublishView
 
 urlpatterns = [
     path("queues/<name:vhost>/<name:name>/messages/", MessagesView.as_view(), name="queue-messages"),
@@ -26,6 +26,11 @@ urlpatterns = [
         name="queue-message",
     ),
     path("queues/<name:vhost>/<name:name>/publish/", PublishView.as_view(), name="queue-publish"),
+    path(
+        "topology/exchanges/of/<name:vhost>/<name:name>/publish/",
+        ExchangePublishView.as_view(),
+        name="exchange-publish",
+    ),
     path("queues/<name:vhost>/<name:name>/upload/", UploadMessagesView.as_view(), name="queue-upload"),
     path("queues/<name:vhost>/<name:name>/import/", ImportMessagesView.as_view(), name="queue-import"),
     path("queues/<name:vhost>/<name:name>/history/", QueueHistoryView.as_view(), name="queue-history"),

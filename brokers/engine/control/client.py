@@ -69,6 +69,7 @@ IDEMPOTENT_METHODS: Final = frozenset(
         "node_log",
         "local_node_log",
         "traffic",
+        "publishers",
         "sync_queues",
     }
 )

@@ -32,6 +32,7 @@ from brokers.engine.management.clients import ClientRows, ClientsApi
 from brokers.engine.management.cluster_view import ClusterRows
 from brokers.engine.management.console_host import ConsoleHostApi
 from brokers.engine.management.dead_letter_survey import SurveyApi
+from brokers.engine.management.exchange_traffic import TrafficApi
 from brokers.engine.management.forced_recovery import ForcedRecoveryApi
 from brokers.engine.management.history import HistoryApi
 from brokers.engine.management.message_groups import MessageGroupsApi
@@ -452,7 +453,10 @@ class Node:
             self.queues,
             self.disks,
         )
-        client_rows = ClientRows(self.metadata, self.local, self.scheduler, self.queues, self.sockets)
+        client_rows = ClientRows(
+            self.metadata, self.local, self.scheduler, self.queues, self.sockets, self.broker.traffic
+        )
+        traffic = TrafficApi(self.metadata, self.local, self.calls, self.broker)
         nodes = NodesApi(
             self.metadata,
             committer,
@@ -509,6 +513,7 @@ class Node:
             surplus,
             request_shutdown,
             self.broker.activity,
+            traffic,
         )
         self.control = ControlServer(
             self.api,
@@ -621,8 +626,9 @@ class Node:
             ),
             NodeLogsApi(self.metadata, self.local, self.peers, self.calls),
             SurveyApi(self.metadata, router, self.calls, self.queues),
-            TopologyApi(self.metadata, self.queues),
             TrafficControlApi(self.metadata, router, self.scheduler, self.queues, self.view),
+            TopologyApi(self.metadata, self.queues, self.calls),
+            traffic,
         )
         for api in apis:
             self.calls.methods |= api.methods
