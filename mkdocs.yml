@@ -54,6 +54,7 @@ nav:
           - traffic-control.md
           - message-groups.md
           - exchanges.md
+          - live-tail.md
           - history.md
           - dead-letters.md
           - frameworks.md

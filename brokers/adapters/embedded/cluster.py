@@ -22,6 +22,7 @@ from brokers.adapters.embedded.messages import EmbeddedMessages
 from brokers.adapters.embedded.nodes import NO_LOCAL_NODES, EmbeddedNodes
 from brokers.adapters.embedded.processes import signal_node
 from brokers.adapters.embedded.retained import EmbeddedRetained
+from brokers.adapters.embedded.tails import EmbeddedTail
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.embedded.topology import EmbeddedTopology
 from brokers.adapters.embedded.traffic_control import EmbeddedTrafficControl
@@ -42,6 +43,7 @@ from brokers.adapters.interfaces.logs import Logs
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.retained import Retained
+from brokers.adapters.interfaces.tails import Tail, TailSource
 from brokers.adapters.interfaces.topology import Topology
 from brokers.adapters.interfaces.traffic_control import TrafficControl
 from brokers.adapters.types import (
@@ -192,6 +194,9 @@ class EmbeddedCluster(Cluster):
 
     def messages(self) -> Messages:
         return EmbeddedMessages(self._call)
+
+    def tail(self, source: TailSource) -> Tail:
+        return EmbeddedTail(self._call, source)
 
     def administration(self) -> Administration:
         return EmbeddedAdministration(self._call)

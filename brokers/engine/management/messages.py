@@ -64,6 +64,7 @@ class MessagesApi(Api):
             header = mark_republished(encode_header(properties, len(body)))
         queues = find_queues(vhost, *split_route(route), lazy_headers(header))
         counters = self._broker.traffic.counters(vhost, exchange)
+        self._queues.exchange_taps.observe(vhost, route, header, body)
         if not queues:
             counters.returned += 1
             return {"routed": False, "queues": []}
