@@ -113,7 +113,10 @@ class TrafficControlApi(LeaderApi):
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
         self._view.refresh_queue(info.group)
-        return self._view.queue(info.vhost, info.name)
+        row = self._view.queue(info.vhost, info.name)
+        if row is None:
+            raise outcome_unknown(f"queue {info.name!r} was deleted while the change was being committed")
+        return row
 
 
 def add_pauses(definitions: dict[str, list[Row]], view: ClusterRows) -> dict[str, list[Row]]:
