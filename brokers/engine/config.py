@@ -24,6 +24,7 @@ from typing import Any, Self
 from brokers.engine import hosts, machine_keys
 from brokers.engine.credentials import Credential, Keyring, Rotation
 from brokers.engine.files import locked, write_atomically
+from brokers.engine.hosts import MAX_PORT
 
 DEFAULT_NODES = 3
 DEFAULT_AMQP_PORT = 5672
@@ -38,7 +39,6 @@ REPORT_KINDS = (RECOVERIES, INVITATIONS, ROTATIONS, REMOVALS)
 
 _MANAGEMENT_OFFSET = 10_000
 _PEER_OFFSET = 20_000
-_MAX_PORT = 65_535
 IMPORTED_DEFINITIONS = "imported-definitions"
 """The file that records the last import of ``MQ_DEFINITIONS``."""
 _INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS)
@@ -70,7 +70,7 @@ class NodeConfig:
     @classmethod
     def from_amqp_port(cls, amqp: int, number: int, name: str, host: str, certificate: str = "") -> Self:
         """Return a node whose other ports are derived from its AMQP port."""
-        peer, management = offset_port(amqp, _PEER_OFFSET), offset_port(amqp, _MANAGEMENT_OFFSET)
+        peer, management = default_cluster_port(amqp), offset_port(amqp, _MANAGEMENT_OFFSET)
         return cls(number, name, host, amqp, peer, management, certificate)
 
     @property
@@ -625,9 +625,14 @@ def _certificate(home: Path, host: str) -> str:
     return "" if host == LOOPBACK else machine_keys.certificate(home / "cluster")
 
 
+def default_cluster_port(amqp_port: int) -> int:
+    """Return the cluster port of a node that serves AMQP on ``amqp_port``."""
+    return offset_port(amqp_port, _PEER_OFFSET)
+
+
 def offset_port(port: int, offset: int) -> int:
     """Return the port ``offset`` above ``port``, or below it if that would exceed the port range."""
-    return port + offset if port + offset <= _MAX_PORT else port - offset
+    return port + offset if port + offset <= MAX_PORT else port - offset
 
 
 def _check_ports(nodes: Iterable[NodeConfig]) -> None:
@@ -635,9 +640,9 @@ def _check_ports(nodes: Iterable[NodeConfig]) -> None:
     for node in nodes:
         for role, port in (("AMQP", node.amqp), ("cluster", node.peer), ("management", node.management)):
             label = f"the {role} port of {node.name}"
-            if not 1 <= port <= _MAX_PORT:
+            if not 1 <= port <= MAX_PORT:
                 raise ConfigError(
-                    f"{label} would be {port}, outside 1..{_MAX_PORT}; change MQ_AMQP_PORT (or --amqp-port)"
+                    f"{label} would be {port}, outside 1..{MAX_PORT}; change MQ_AMQP_PORT (or --amqp-port)"
                 )
             other = used_ports.setdefault((node.host, port), label)
             if other != label:
@@ -687,8 +692,8 @@ def _required_string(path: Path, row: Any, key: str) -> str:
 
 def _required_int(path: Path, row: dict[str, Any], key: str) -> int:
     value = row.get(key)
-    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= _MAX_PORT:
-        raise ConfigError(f"{path}: {key!r} must be an integer in 1..{_MAX_PORT}, not {value!r}")
+    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= MAX_PORT:
+        raise ConfigError(f"{path}: {key!r} must be an integer in 1..{MAX_PORT}, not {value!r}")
     return value
 
 

@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 LOOPBACK: Final = "127.0.0.1"
+MAX_PORT: Final = 65_535
 UNKNOWN_SUFFIX: Final = ".invalid"
 """Ends the placeholder for a host that is not known. Such names never resolve (RFC 6761)."""
 

@@ -9,10 +9,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from brokers.engine.config import MAX_NODES, ConfigError
-from brokers.engine.hosts import canonical_host, host_and_port, is_ip_address
+from brokers.engine.hosts import MAX_PORT, canonical_host, host_and_port, is_ip_address
 
 _ENTRY: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,5}))?")
-_MAX_PORT: Final = 65_535
 
 
 class Peer(NamedTuple):
@@ -69,7 +68,7 @@ def _parse_peer(entry: str) -> Peer:
     if match := _ENTRY.fullmatch(entry):  # An IPv6 address without brackets does not match.
         host, port = match["ipv6"] or match["host"], int(match["port"]) if match["port"] else None
     canonical = canonical_host(host)
-    if canonical is None or (port is not None and not 1 <= port <= _MAX_PORT):
+    if canonical is None or (port is not None and not 1 <= port <= MAX_PORT):
         raise ConfigError(
             "MQ_PEERS must list DNS names or IP addresses, each with an optional cluster port, such as "
             f"mq1,10.0.0.2:25672,[fd00::3]:25672, not {entry!r}"

@@ -2,7 +2,7 @@
 
 The supervisor listens on one loopback port. A client that starts with the AMQP header, such as Celery, gets the
 next node that accepts it. A client that needs a particular node first sends ``@NAME`` and a newline. The port
-grants nothing by itself: a client must still log in with the console's password.
+does not authenticate clients: they must log in to the broker with the console's password.
 """
 
 from __future__ import annotations

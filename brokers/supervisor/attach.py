@@ -16,11 +16,10 @@ from typing import Any
 
 from brokers.engine.config import (
     DEFAULT_AMQP_PORT,
-    LOOPBACK,
     REPORT_KINDS,
     ClusterConfig,
     ConfigError,
-    NodeConfig,
+    default_cluster_port,
 )
 from brokers.engine.control import join_secret
 from brokers.engine.control.client import ControlClient, Endpoint
@@ -66,7 +65,7 @@ class Attachment:
         self._peers = peers
         self._params = {"console": secrets.token_hex(8)} if is_following else {}
         amqp_port = port_setting("MQ_AMQP_PORT") or DEFAULT_AMQP_PORT
-        self._default_port = NodeConfig.from_amqp_port(amqp_port, 1, "", LOOPBACK).peer
+        self._default_port = default_cluster_port(amqp_port)
         self._preferred: Endpoint | None = None
         """The member with a majority that answered the last refresh."""
         stored = ClusterConfig.load(home) if ClusterConfig.path(home).exists() else None

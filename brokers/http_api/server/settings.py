@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig, offset_port
 from brokers.engine.environment import bool_setting, is_container, list_setting
+from brokers.engine.hosts import MAX_PORT
 from brokers.engine.node.listeners.addresses import ListenAddresses, parse_listen_addresses
 from brokers.engine.node.listeners.tls import VERIFY_MODES, TlsSettings, parse_versions
 from brokers.http_api.console.upstream import ConsoleAddress
@@ -24,7 +25,6 @@ PROMETHEUS_OFFSET: Final = 10_020
 IPV6_LOOPBACK: Final = "::1"
 
 _ALL_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104  not bound
-_MAX_PORT: Final = 65_535
 _MAX_BODY_BYTES: Final = 1 << 40
 _PATH_PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)*", re.ASCII)
 
@@ -87,7 +87,7 @@ class Settings:
             Service.HTTPS: management.tls,
             Service.PROMETHEUS: prometheus.plain,
         }
-        ports = {service: _parse_number(environment, service.value, 0, _MAX_PORT) for service in Service}
+        ports = {service: _parse_number(environment, service.value, 0, MAX_PORT) for service in Service}
         tls = _parse_tls(environment)
         if tls is None:
             if ports[Service.HTTPS]:
@@ -127,11 +127,11 @@ class Settings:
                 if (port := self.port(config, node, service)) is None:
                     continue
                 first, *others = self._bind_addresses(node, service, port)
-                if port not in used and 1 <= port <= _MAX_PORT:
+                if port not in used and 1 <= port <= MAX_PORT:
                     used[port] = first.purpose
                     listeners += [first, *others]
                 elif first.is_required:
-                    problem = f"is also {used[port]}" if port in used else f"is outside 1..{_MAX_PORT}"
+                    problem = f"is also {used[port]}" if port in used else f"is outside 1..{MAX_PORT}"
                     raise ConfigError(
                         f"{first.purpose} would be {port}, which {problem}; change {service.value}"
                     )
