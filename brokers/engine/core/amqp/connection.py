@@ -150,6 +150,8 @@ class Connection:
         self.mechanism = ""
         self.certificate_user = ""
         """The user named in the client's TLS certificate, or empty. Set by the driver."""
+        self.is_direct = False
+        """True for a connection without a socket that serves a request of the management API."""
         self.client_properties: Table = {}
         self.channels: dict[int, Channel] = {}
         self.routes = RouteCache()

@@ -13,6 +13,8 @@ from brokers.engine.core.queue.settings import BreakerRules
 
 MAX_AVOIDED_MESSAGES: Final = 256
 """The number of failed probes that later probes skip. It bounds the work of choosing a probe."""
+MAX_POISON_MESSAGES: Final = 16
+"""The number of messages whose failures a breaker ignores after it has recovered despite them."""
 
 
 @dataclass(slots=True)
@@ -22,7 +24,7 @@ class _Round:
     total: int = 0
     failed: int = 0
     positions: list[int] = field(default_factory=list)
-    """The messages that failed on their own, not as part of a range."""
+    """The failed messages, except those in ranges that are too long to consist of poison messages."""
 
 
 class FailureWindow:
@@ -30,10 +32,15 @@ class FailureWindow:
 
     Nodes report acks and rejections in separate batches, so their order within an event loop iteration means
     nothing. The window therefore gains and loses whole iterations, and may exceed its nominal size.
+
+    Args:
+        poison: The positions of messages that failed before other messages closed the breaker. If they fail
+            again, the cause is the message and not the consumer, so the failure is ignored.
     """
 
-    def __init__(self, rules: BreakerRules) -> None:
+    def __init__(self, rules: BreakerRules, poison: Sequence[int] = ()) -> None:
         self._rules = rules
+        self._poison = poison
         self._rounds: deque[_Round] = deque()
         self._current = _Round()
         self._total = self._failed = 0
@@ -42,11 +49,14 @@ class FailureWindow:
     def record(self, runs: Iterable[Run], *, is_success: bool) -> None:
         current = self._current
         for first, end in runs:
-            current.total += end - first
+            count = end - first
             if not is_success:
-                current.failed += end - first
-                if end - first == 1:
-                    current.positions.append(first)
+                if count <= MAX_POISON_MESSAGES:
+                    positions = [position for position in range(first, end) if position not in self._poison]
+                    current.positions += positions
+                    count = len(positions)
+                current.failed += count
+            current.total += count
 
     def record_abandoned(self, held: IntervalSet, *, is_failure: bool) -> None:
         """Count a consumer that left as one failure, because it never processed most of what it prefetched."""
@@ -85,6 +95,12 @@ class FailureWindow:
         return self._failed - repeats, self._total - repeats
 
     @property
+    def suspects(self) -> list[int]:
+        """The positions of the messages that may be poison, the most likely first."""
+        frequent = self._failures_by_position.most_common(MAX_POISON_MESSAGES)
+        return [*(position for position, count in frequent if count > 1), *self._poison]
+
+    @property
     def failure_percent(self) -> int | None:
         failed, total = self._sample()
         return round(100 * failed / total) if total else None
@@ -93,13 +109,15 @@ class FailureWindow:
 class Probes:
     """Schedules and evaluates single deliveries, while the breaker is open. Times are in milliseconds."""
 
-    def __init__(self, rules: BreakerRules, failed_count: int, now: int) -> None:
+    def __init__(self, rules: BreakerRules, failed_count: int, now: int, suspects: Sequence[int] = ()) -> None:
         self._rules = rules
+        self._suspects = suspects
         self.failed_count = failed_count
         self.in_flight: set[int] = set()
         self.avoided: dict[int, None] = {}
         """The positions of failed probes, oldest first. Other messages are tried before these are tried again."""
-        self.did_last_succeed = False
+        self._failed_since_success: set[int] | None = None
+        """The first two messages that have failed since the last success. None until a probe succeeds."""
         self._backoff_step = failed_count
         self._score = 0
         self._next_delay_ms: int | None = self._backoff_ms
@@ -114,6 +132,16 @@ class Probes:
     @property
     def has_recovered(self) -> bool:
         return self._score >= self._rules.probes
+
+    @property
+    def is_consumer_healthy(self) -> bool:
+        """True if a probe has succeeded, and at most one message, which may be poison, has failed since."""
+        return self._failed_since_success is not None and len(self._failed_since_success) <= 1
+
+    @property
+    def poison(self) -> list[int]:
+        """The positions of the messages that are most likely poison, given that the consumer has recovered."""
+        return list(dict.fromkeys([*reversed(self.avoided), *self._suspects]))[:MAX_POISON_MESSAGES]
 
     def advance(self, now: int) -> None:
         """Schedule the next probe if an outcome has arrived."""
@@ -142,13 +170,15 @@ class Probes:
         self._next_delay_ms = 0
         if is_success is None:
             return
-        self.did_last_succeed = is_success
         if is_success:
+            self._failed_since_success = set()
             self._score += 1
             self._backoff_step = 0
             return
         # One poison message among good ones delays the recovery, but does not restart it.
         self._score = max(0, self._score - 1)
+        if self._failed_since_success is not None and self.is_consumer_healthy:
+            self._failed_since_success.add(position)
         self.failed_count += 1
         self._backoff_step += 1
         self._next_delay_ms = self._backoff_ms

@@ -7,6 +7,7 @@ once on the leader, and is then committed as a ``GateRecord``. See docs/decision
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Final, Literal
 
 from brokers.engine.core.queue.breaker import FailureWindow, Probes
@@ -73,9 +74,9 @@ class Gate:
         """End an operator's pause. ``rate`` applies until no message is ready, at most until ``rate_until``."""
         self._change(self.record.without_pause()._replace(resume_rate=rate, resume_rate_until=rate_until))
 
-    def close_breaker(self) -> None:
-        """Close the circuit breaker and forget the outcomes that it has seen."""
-        self.breaker = None if self.rules.breaker is None else FailureWindow(self.rules.breaker)
+    def close_breaker(self, poison: Sequence[int] = ()) -> None:
+        """Close the circuit breaker with an empty window that ignores the messages at the positions ``poison``."""
+        self.breaker = None if self.rules.breaker is None else FailureWindow(self.rules.breaker, poison)
         self._change(self.record.with_closed_breaker())
 
     # -- replication ----------------------------------------------------------------------------------
@@ -157,10 +158,10 @@ class Gate:
         previous, self.rules = self.rules, rules
         if rules.breaker == previous.breaker:
             return
-        if self.record.breaker_opened_at is None:
-            self.breaker = None if rules.breaker is None else FailureWindow(rules.breaker)
-        elif rules.breaker is None:
-            self.close_breaker()
+        if rules.breaker is None:
+            self.breaker = None
+        elif self.record.breaker_opened_at is None:
+            self.breaker = FailureWindow(rules.breaker)
         else:
             self.breaker = Probes(rules.breaker, self.record.failed_probes, self._now)
 
@@ -176,14 +177,17 @@ class Gate:
 
     def _update_breaker(self) -> None:
         breaker, rules, record = self.breaker, self.rules.breaker, self.record
-        if isinstance(breaker, Probes):
+        if breaker is None or rules is None:
+            if record.breaker_opened_at is not None:
+                self.close_breaker()
+        elif isinstance(breaker, Probes):
             breaker.advance(self._now)
             if breaker.has_recovered:
-                self.close_breaker()
+                self.close_breaker(breaker.poison)
             elif breaker.failed_count != record.failed_probes:
                 self._change(record._replace(failed_probes=breaker.failed_count))
-        elif breaker is not None and rules is not None and breaker.should_open():
-            self.breaker = Probes(rules, 0, self._now)
+        elif breaker.should_open():
+            self.breaker = Probes(rules, 0, self._now, breaker.suspects)
             self._change(
                 record._replace(
                     breaker_opened_at=self._now,
@@ -199,8 +203,14 @@ class Gate:
         if self.probes is not None:
             self.probes.record_sent(first, self._now)
 
-    def finish(self, *, has_backlog: bool, has_demand: bool) -> None:
-        """End the iteration, given whether messages are still ready and whether a client wants one."""
+    def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int) -> None:
+        """End the iteration.
+
+        Args:
+            has_backlog: True if messages are still ready.
+            has_demand: True if a client wants a message.
+            delayed_count: The number of messages that wait for a retry.
+        """
         probes, is_paused = self.probes, bool(self.paused)
         is_flowing = not is_paused and probes is None
         self._limiter.record_demand(has_backlog=has_backlog and is_flowing, has_demand=has_demand)
@@ -211,7 +221,8 @@ class Gate:
                 next_token_at = 0 if self.rate is None else self._limiter.next_token_at
                 self.due = min(self.due, max(next_token_at, 0 if probes is None else probes.next_at))
         elif probes is None:
-            if self.record.resume_rate is not None:
+            # Retries that are due together would flood the consumers, but a few must not prolong the limit.
+            if self.record.resume_rate is not None and delayed_count <= self.record.resume_rate:
                 self._change(self.record.without_resume_rate())
-        elif probes.did_last_succeed and not probes.in_flight:
-            self.close_breaker()  # No message is left for further probes.
+        elif probes.is_consumer_healthy and not probes.in_flight:
+            self.close_breaker(probes.poison)  # No message is left for further probes.

@@ -156,10 +156,13 @@ class Deliveries:
         dispatcher.unpark(skipped)
         if may_have_others or not skipped:
             return assignment
-        probes.avoided.clear()
-        if probes.did_last_succeed:
-            self._gate.close_breaker()  # Only messages that may be poison are left.
-        return assign()
+        if probes.is_consumer_healthy:
+            self._gate.close_breaker(probes.poison)  # Only messages that may be poison are left.
+            return assign()
+        # Repeat the oldest failed probe. The others stay avoided, so that a new message is tried before them.
+        ready = {first for first, _ in skipped}
+        del probes.avoided[next(position for position in probes.avoided if position in ready)]
+        return self._assign_probe(probes, assign)
 
     def serve_gets(self) -> None:
         waiting = self._requests.gets

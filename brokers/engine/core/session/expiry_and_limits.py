@@ -190,14 +190,15 @@ class ExpiryAndLimits:
         return self.settings.requeues_to_back and self.settings.delayed_retry is None
 
     def add_parked(self, count: int) -> None:
-        """Pause deliveries until the delivery counts of ``count`` requeued messages are committed.
+        """Hold back deliveries until the delivery counts of ``count`` requeued messages are committed.
 
         Requeued messages usually go to the head of the queue, so no other message may overtake them.
         """
         self._parked_count += count
 
     @property
-    def is_delivery_paused(self) -> bool:
+    def awaits_requeues(self) -> bool:
+        """True while deliveries wait for the delivery counts of requeued messages (see ``add_parked``)."""
         return self._parked_count > 0
 
     def on_rejected(self, ranges: list[Run]) -> None:
@@ -281,7 +282,7 @@ class ExpiryAndLimits:
             self.settings.ttl is not None or self._state.flags & EXPIRATION
         )
         self._dispatcher.check_expiry = self._classify_expiry if expiring else None
-        if self.may_exceed_limit and not self.is_delivery_paused:
+        if self.may_exceed_limit and not self.awaits_requeues:
             self.may_exceed_limit = self.drops_head and self._has_dying_capacity and self._drop_excess()
 
     def after_deliveries(self, done: bool, consumers: int) -> bool:

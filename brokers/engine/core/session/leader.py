@@ -526,13 +526,13 @@ class QueueLeader:
         self.limits.before_deliveries(now)
         if self._needs_leadership_check() and not self.confirm_leadership(suspicion_count):
             return False
-        is_paused = self.limits.is_delivery_paused
-        has_more = not is_paused and dispatcher.has_demand() and self._deliveries.serve_consumers()
+        awaits_requeues = self.limits.awaits_requeues
+        has_more = not awaits_requeues and dispatcher.has_demand() and self._deliveries.serve_consumers()
         # Messages that the gate withholds expire and overflow like those of a queue without consumers.
         is_withheld = is_gated and not self.gate.allowance
         done = (
             not has_more
-            and not is_paused
+            and not awaits_requeues
             and not dispatcher.is_searching
             and (is_withheld or not (dispatcher.has_demand() and dispatcher.is_blocked_by_watermark()))
         )
@@ -544,11 +544,11 @@ class QueueLeader:
         )
         if self.limits.is_queue_expired:
             self.close(Reason.EXPIRED)
-        if self._requests.gets and not is_paused:
+        if self._requests.gets and not awaits_requeues:
             self._deliveries.serve_gets()
-        if is_gated and not is_paused:
+        if is_gated and not awaits_requeues:
             has_demand = dispatcher.has_demand() or bool(self._requests.gets)
-            self.gate.finish(has_backlog=dispatcher.ready > 0, has_demand=has_demand)
+            self.gate.finish(has_backlog=dispatcher.ready > 0, has_demand=has_demand, delayed_count=len(dispatcher.parked))
         if self.readers:
             has_more |= self._deliveries.serve_readers()
         if self._requests.commands:

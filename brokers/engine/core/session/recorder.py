@@ -26,7 +26,7 @@ from brokers.engine.core.queue.journal import (
 from brokers.engine.core.queue.state import DeadLettersPending, QueueState, Returned, SettledRuns
 
 MAX_IDENTITY_FIELD_BYTES = 120
-AUTO_ACK, GET = 1, 2
+AUTO_ACK, GET, DIRECT = 1, 2, 4
 
 
 class ConsumerIdentity(NamedTuple):
@@ -37,6 +37,7 @@ class ConsumerIdentity(NamedTuple):
         peer: The client's address.
         auto_ack: True if deliveries count as acknowledged when they are sent.
         get: True for ``basic.get``.
+        is_direct: True for a request of the management API.
     """
 
     tag: str
@@ -45,6 +46,7 @@ class ConsumerIdentity(NamedTuple):
     user: str
     auto_ack: bool
     get: bool
+    is_direct: bool = False
 
 
 def encode_consumer_identity(consumer: Consumer) -> bytes:
@@ -58,13 +60,14 @@ def encode_consumer_identity(consumer: Consumer) -> bytes:
             connection.user,
             consumer.no_ack,
             consumer.is_get_holder,
+            connection.is_direct,
         )
     )
 
 
 def encode_identity(identity: ConsumerIdentity) -> bytes:
     """Encode ``identity`` in at most 485 bytes, truncating long fields."""
-    parts = [bytes([AUTO_ACK * identity.auto_ack | GET * identity.get])]
+    parts = [bytes([AUTO_ACK * identity.auto_ack | GET * identity.get | DIRECT * identity.is_direct])]
     for text in identity[:4]:
         data = text.encode("utf-8", "surrogateescape")[:MAX_IDENTITY_FIELD_BYTES]
         parts += (bytes([len(data)]), data)
@@ -87,7 +90,13 @@ def decode_identity(data: bytes) -> ConsumerIdentity | None:
         texts.append(data[offset + 1 : offset + 1 + data[offset]].decode("utf-8", "replace"))
         offset += 1 + data[offset]
     tag, connection, peer, user = texts
-    return ConsumerIdentity(tag, connection, peer, user, bool(data[0] & AUTO_ACK), bool(data[0] & GET))
+    flags = (bool(data[0] & flag) for flag in (AUTO_ACK, GET, DIRECT))
+    return ConsumerIdentity(tag, connection, peer, user, *flags)
+
+
+def is_direct(recipient: Recipient | None) -> bool:
+    """Return whether ``recipient`` is a request of the management API, and not an application."""
+    return recipient is not None and bool(recipient[1]) and bool(recipient[1][0] & DIRECT)
 
 
 JOURNAL_INTERVAL_MS: Final = 1000

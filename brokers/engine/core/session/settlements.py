@@ -9,6 +9,7 @@ from itertools import chain
 
 from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.queue import entries
+from brokers.engine.core.queue.breaker import FailureWindow, Probes
 from brokers.engine.core.queue.consumers import ConsumerState
 from brokers.engine.core.queue.delivery import Dispatcher
 from brokers.engine.core.queue.entries import Run, SettleOutcome
@@ -19,7 +20,7 @@ from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.expiry_and_limits import ExpiryAndLimits
 from brokers.engine.core.session.outbox import Outbox
-from brokers.engine.core.session.recorder import Recorder
+from brokers.engine.core.session.recorder import Recorder, is_direct
 
 MAX_RETURNS_PER_ITERATION = 4096
 """Maximum number of messages requeued in one event loop iteration."""
@@ -69,6 +70,16 @@ def merge_runs(ranges: Iterable[Run]) -> list[Run]:
     return merged
 
 
+def _record_outcome(
+    breaker: FailureWindow | Probes, recipient: Recipient | None, runs: list[Run], outcome: int
+) -> None:
+    """Report an outcome to a circuit breaker. An operator who inspects messages does not process them."""
+    if outcome == UNSENT or is_direct(recipient):
+        breaker.record_abandoned(IntervalSet(0, merge_runs(runs)), is_failure=False)
+    else:
+        breaker.record(runs, is_success=outcome == ACK)
+
+
 class Settlements:
     """The acks, rejects and requeues that the queue leader has not proposed to Raft yet."""
 
@@ -112,10 +123,8 @@ class Settlements:
                 self._pending_returns.append(
                     (MessageEvent.RETURNED, recipient, reason, _split_runs(returned))
                 )
-                if breaker is not None and reason is ReturnReason.FAILED:
-                    breaker.record(returned, is_success=False)
-                elif breaker is not None:
-                    breaker.record_abandoned(IntervalSet(0, merge_runs(returned)), is_failure=False)
+                if breaker is not None:
+                    _record_outcome(breaker, recipient, returned, message.outcome)
         else:
             # Ignore a late rejection if the queue retries: the message's current consumer is already the
             # retry.
@@ -129,7 +138,7 @@ class Settlements:
                 )
                 self.acked += sum(end - first for first, end in settled)
             if breaker is not None:
-                breaker.record(settled, is_success=message.outcome == ACK)
+                _record_outcome(breaker, recipient, settled, message.outcome)
             if settled and message.outcome == ACK:
                 self.pending.setdefault(SettleOutcome.ACK, []).extend(settled)
             elif settled:
@@ -153,8 +162,9 @@ class Settlements:
     def abandon(self, consumer: ConsumerState, reason: ReturnReason, *held: IntervalSet) -> None:
         """Schedule the messages in ``held`` for requeuing, because ``consumer`` no longer has them."""
         if (breaker := self._gate.breaker) is not None:
+            is_failure = reason is ReturnReason.FAILED and not is_direct(consumer.recipient)
             for positions in held:
-                breaker.record_abandoned(positions, is_failure=reason is ReturnReason.FAILED)
+                breaker.record_abandoned(positions, is_failure=is_failure)
         runs = chain.from_iterable(positions.runs() for positions in held)
         self._pending_returns.append((MessageEvent.ABANDONED, consumer.recipient, reason, _split_runs(runs)))
 

@@ -54,6 +54,7 @@ class DirectConnection:
             broker, settings, peer=peer, loopback=False, tls=False, now=scheduler.awake()
         )
         connection.client_properties = {"capabilities": {"connection.blocked": True}}
+        connection.is_direct = True
         connection.wake = self._has_output.set
         connection.report_error = _log_internal_error
         connection.tune(_CHANNEL, settings.frame_max, heartbeat=0)

@@ -13,6 +13,7 @@ from brokers.engine.core.queue.arguments import check_queue_arguments
 from brokers.engine.core.queue.settings import NO_GATE_RULES, resolve_settings
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.expiry_and_limits import NEVER
+from brokers.engine.core.session.recorder import ConsumerIdentity, encode_identity
 from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
@@ -431,3 +432,61 @@ def test_removing_the_breaker_resumes_deliveries() -> None:
     queue = tripped()
     apply_policy(queue)
     assert (is_open(queue), queue.delivered()) == (False, [20])
+
+
+def test_breaker_that_was_removed_without_a_leader_does_not_return_open() -> None:
+    queue = tripped()
+    queue.settings = resolve_settings({}, "classic")
+    queue.fail_over()
+    apply_policy(queue, breaker_threshold=50)
+    assert not is_open(queue)
+
+
+@pytest.mark.parametrize("poison", [{0, 1}, {0, 2, 5}])
+def test_known_poison_messages_do_not_open_the_breaker_again(poison: set[int]) -> None:
+    queue = filled(6, breaker_threshold=50, breaker_backoff="100")
+    queue.consume(credit=10)
+
+    def run(failing: set[int]) -> None:
+        for _ in range(40):
+            if positions := queue.delivered():
+                queue.settle(REQUEUE, *failing.intersection(positions))
+                queue.settle(ACK, *set(positions) - failing)
+            queue.wait(100)
+
+    run(poison)
+    assert is_open(queue)
+    queue.publish(b"m")
+    run(poison)
+    assert (is_open(queue), queue.state.gate.breaker_trips) == (False, 1)
+    queue.publish(*[b"m"] * 10)
+    run(set(range(100)))
+    assert is_open(queue)
+
+
+@pytest.mark.parametrize("outcome", [REQUEUE, REJECT])
+def test_poison_message_at_the_end_of_the_queue_does_not_hold_the_breaker_open(outcome: int) -> None:
+    queue = tripped(22)
+    queue.wait(1000)
+    process(queue, lambda position: outcome if position == 21 else ACK, max_rounds=2)
+    queue.wait(5000)
+    assert not is_open(queue)
+
+
+def test_peeking_through_the_management_api_does_not_open_the_breaker() -> None:
+    queue = filled(30, breaker_threshold=50)
+    identity = encode_identity(ConsumerIdentity("", "", "", "ana", False, True, is_direct=True))
+    for _ in range(30):
+        queue.leader.receive(NODE, m.Get(1, 50, False, identity))
+        queue.run_until_idle()
+    queue.settle(REQUEUE, *range(30), consumer=50)
+    assert (is_open(queue), queue.ready) == (False, 30)
+
+
+def test_resume_rate_also_limits_messages_that_wait_for_a_retry() -> None:
+    queue = filled(50, retry_attempts=1, retry_backoff="1000")
+    queue.consume()
+    queue.settle(REJECT, *queue.delivered())
+    resume(queue, rate=10)
+    queue.wait(1999)
+    assert len(queue.delivered()) == 10
