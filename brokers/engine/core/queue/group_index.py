@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from struct import Struct
 from typing import Final, cast
 
@@ -155,6 +156,23 @@ class GroupIndex:
         """Return the key of an indexed, unsettled message."""
         keys = self.keys(position, position + 1)
         return keys if isinstance(keys, int) else keys[0]
+
+    def find(self, key: int, first: int, end: int) -> int | None:
+        """Return the first position in [first, end) with ``key``, or None. Its message may be settled."""
+        for number in range(first // BLOCK_MESSAGES, (end - 1) // BLOCK_MESSAGES + 1):
+            base = number * BLOCK_MESSAGES
+            low, high = max(first, base), min(end, base + BLOCK_MESSAGES)
+            keys = self._blocks[number].keys if number in self._blocks else NO_GROUP
+            if isinstance(keys, array):
+                with suppress(ValueError):
+                    return base + keys.index(key, low - base, high - base)
+            elif isinstance(keys, dict):
+                for position, other in keys.items():
+                    if other == key and low <= position < high:
+                        return position
+            elif keys == key:
+                return low
+        return None
 
     def block_end(self, position: int) -> int:
         """Return the highest ``end`` for which ``keys(position, end)`` is valid."""

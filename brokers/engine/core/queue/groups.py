@@ -28,17 +28,23 @@ STEP_WORK: Final = 16
 YIELD_AFTER_REQUEUES: Final = 2
 """A head that was requeued this often lets other groups go first, so that it cannot monopolize a consumer."""
 TRIM_INTERVAL_BOUNDS: Final = 128
+MAX_SKIPPED_BLOCKS: Final = 16
+"""The number of index blocks that one step skips if they contain only messages of blocked groups."""
+MAX_SKIPPED_GROUPS: Final = 256
+"""The number of groups in skipped blocks. Each group later searches these blocks for its own messages."""
 
 
 class _Waiting:
     """The positions behind a group's head, in ascending order. Some may have left the queue."""
 
-    __slots__ = ("_bounds", "_start")
+    __slots__ = ("_bounds", "_start", "includes_others")
 
     def __init__(self, first: int, end: int) -> None:
         self._bounds = array("q", (first, end))
         """first, end, first, end, ... from index ``_start`` on."""
         self._start = 0
+        self.includes_others = False
+        """True if the ranges also contain messages of other groups."""
 
     def append(self, first: int, end: int, settled: IntervalSet) -> None:
         bounds = self._bounds
@@ -52,17 +58,20 @@ class _Waiting:
                 if not self._skip_settled(settled):
                     break
 
-    def pop(self, settled: IntervalSet) -> int | None:
+    def pop(self, settled: IntervalSet, index: GroupIndex, key: int) -> int | None:
         """Remove and return the first position after one range of settled messages, or None if none is left."""
         self._skip_settled(settled)
-        bounds, start = self._bounds, self._start
-        if start == len(bounds):
-            return None
-        position = bounds[start]
-        bounds[start] += 1
-        if position + 1 == bounds[start + 1]:
-            self._move_start(start + 2)
-        return position
+        bounds = self._bounds
+        while (start := self._start) < len(bounds):
+            first, end = bounds[start], bounds[start + 1]
+            position = index.find(key, first, end) if self.includes_others else first
+            if position is None or position + 1 == end:
+                self._move_start(start + 2)
+            else:
+                bounds[start] = position + 1
+            if position is not None:
+                return position
+        return None
 
     def _skip_settled(self, settled: IntervalSet) -> bool:
         bounds = self._bounds
@@ -274,7 +283,7 @@ class GroupScheduler:
     def _promote(self, key: int) -> None:
         """Replace the head of a group with its successor."""
         state = self._state
-        position = self._waiting[key].pop(state.settled)
+        position = self._waiting[key].pop(state.settled, self.index, key)
         if position is None:
             del self._waiting[key], self._heads[key]
             return
@@ -309,6 +318,8 @@ class GroupScheduler:
         end = index.block_end(first)
         keys = index.keys(first, end)
         if not isinstance(keys, int):
+            if end - first > STEP_MESSAGES and keys[0] in self._heads and self._skip_blocked(first):
+                return
             end = min(end, first + STEP_MESSAGES)
         runs = list(state.settled.gaps(first, end))
         if state.dying:
@@ -333,6 +344,35 @@ class GroupScheduler:
         if self._inherited:
             for key in self._inherited_counts.keys() & ({keys} if isinstance(keys, int) else set(keys)):
                 self._withhold_head(key)
+
+    def _skip_blocked(self, first: int) -> bool:
+        """Move the cursor past the index blocks whose messages all wait for a head. Return whether it has moved.
+
+        This is much faster than registering each message, which matters when a new leader meets a large backlog of
+        interleaved groups.
+        """
+        index, end = self.index, first
+        skipped: set[int] = set()
+        for _ in range(MAX_SKIPPED_BLOCKS):
+            if end >= index.end or end in self._state.settled:
+                break
+            stop = index.block_end(end)
+            keys = index.keys(end, stop)
+            if not isinstance(keys, array):
+                break
+            self._work_left -= len(keys) // 16
+            if not skipped.issuperset(keys):
+                combined = skipped.union(keys)
+                if len(combined) > MAX_SKIPPED_GROUPS or not combined <= self._heads.keys():
+                    break
+                skipped = combined
+            end = stop
+        self._work_left -= len(skipped)
+        for key in skipped:
+            self._add_waiting(key, first, end)
+            self._waiting[key].includes_others = True
+        self._cursor = end
+        return end > first
 
     def _scan_uniform(self, runs: list[Run], key: int) -> list[Run]:
         """Register messages of one group. Return the new heads and the messages without a group."""

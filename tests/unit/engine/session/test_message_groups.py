@@ -174,7 +174,25 @@ def test_a_new_leader_passes_a_blocked_group_without_reading_it() -> None:
     assert (queue.delivered(), queue.reads) == ([20_000], 2)
 
 
-def test_the_search_behind_interleaved_groups_takes_several_iterations() -> None:
+def test_a_new_leader_skips_interleaved_blocked_groups_and_later_delivers_them_in_order() -> None:
+    queue = GroupedQueue()
+    for _ in range(20):
+        queue.send(*"ab" * 499, "c", "a")
+    queue.send("d")
+    queue.change_leader({1: [0, 1]}, credit=2)
+    queue.leader.receive(NODE, m.Credit(1, 1, 2, 0))
+    assert not queue.leader.pump(queue.now)
+    queue.run_until_idle()
+    assert queue.delivered() == [998, 20_000]
+    for position in range(998, 19_000, 1000):
+        queue.settle(ACK, position)
+        assert queue.delivered() == [position + 1000]
+
+
+def test_the_search_behind_interleaved_groups_takes_several_iterations(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(groups, "MAX_SKIPPED_GROUPS", 1)
     queue = GroupedQueue()
     for _ in range(20):
         queue.send(*"ab" * 500)
@@ -245,7 +263,7 @@ class GroupsModel(RuleBasedStateMachine):
         self.queue.change_leader(self.unacked, PREFETCH)
 
     @rule(
-        names=st.text("aabc-", min_size=1, max_size=12) | st.just("a" * 17),
+        names=st.text("aabc-", min_size=1, max_size=12) | st.sampled_from(["a" * 17, "ab" * 9]),
         priority=st.sampled_from([0, 0, 9]),
     )
     def publish(self, names: str, priority: int) -> None:
