@@ -415,6 +415,7 @@ class BackupQueue(models.Model):
         default=list,
         help_text="For a history or stream: pairs of a Unix time and the position of its first message.",
     )
+    pause = EscapedJSONField(null=True, help_text="An operator's pause, as recovered from an archive.")
     done = models.BooleanField(default=False)
 
     class Meta:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from brokers.engine.control.gate_rows import PAUSE_FIELD
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.messages.blocks import (
     BlockReader,
@@ -13,6 +14,7 @@ from brokers.engine.core.messages.blocks import (
     find_complete_entries,
 )
 from brokers.engine.core.queue.entries import MOVE, PUBLISH_KINDS, EntryMessages, split_messages
+from brokers.engine.core.queue.gate_record import export_pause
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 
@@ -20,6 +22,7 @@ __all__ = [
     "KIND_DATA",
     "KIND_NOOP",
     "MOVE",
+    "PAUSE_FIELD",
     "PUBLISH_KINDS",
     "BlockReader",
     "Entry",
@@ -28,6 +31,7 @@ __all__ = [
     "QueueState",
     "decode_entries",
     "encode_entry",
+    "export_pause",
     "find_complete_entries",
 ]
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from brokers.adapters.definition_items import Definitions, Row, items_of, policies_in, policy_in
+from brokers.adapters.entries import PAUSE_FIELD
 from brokers.adapters.interfaces.content import definition_key
 from brokers.adapters.queue_behavior import effective_policy
 from brokers.adapters.types import Queue, QueueKey
@@ -55,6 +56,11 @@ def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Ren
             ],
         }
     )
+    pauses = {
+        (row["vhost"], row["name"]): {PAUSE_FIELD: row[PAUSE_FIELD]}
+        for row in saved.get("queues", ())
+        if PAUSE_FIELD in row
+    }
     rows = []
     for key, arguments in saved_arguments(saved, queues).items():
         vhost, name, *_ = renaming.target(key)
@@ -64,6 +70,7 @@ def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Ren
                 "name": name,
                 "durable": True,
                 "arguments": renaming.arguments(key[0], arguments),
+                **pauses.get(key, {}),
             }
         )
     return {**renamed, "queues": rows}

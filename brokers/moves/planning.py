@@ -224,6 +224,8 @@ def move_refusal(queue: Queue) -> str:
         return _("This queue is server-named, so no queue with the same name can be declared.")
     if not queue.led or queue.messages is None:
         return _("The queue has no leader, so its messages cannot be consumed.")
+    if queue.is_paused or queue.is_breaker_open:
+        return _("The queue is paused or its circuit breaker is open. Resume its deliveries first.")
     return ""
 
 

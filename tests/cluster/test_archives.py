@@ -18,6 +18,7 @@ from django.conf import settings
 from django.core.management import call_command
 from django.utils import timezone
 
+from brokers.backups import schedule
 from brokers.backups.archive import writer
 from brokers.backups.archive.recovery import ArchiveReader as ArchivedLogs
 from brokers.backups.archive.runner import archive_settings, enable, open_archiver
@@ -25,6 +26,7 @@ from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.archive.writer import Archiver, ArchiveStatus
 from brokers.backups.keys import Keys
 from brokers.backups.operations.backup import Recovery
+from brokers.backups.operations.restore import Restore
 from brokers.backups.reader import BackupReader as Reader
 from brokers.backups.store import Store
 from brokers.management.common import run_operation
@@ -34,6 +36,7 @@ from brokers.operations import runner
 from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
+from tests.operations import run_to_success
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.django_db
@@ -305,3 +308,22 @@ def test_long_queue_is_archived_from_a_base_and_restored_under_a_prefix(
     assert bodies(backup, "long") == numbers[150:]
     call_command("restore", backup.name, "--prefix", "again.", "--no-definitions")
     assert get_and_ack(cluster, "again.long", 150) == numbers[150:]
+
+
+def test_pauses_survive_the_restore_of_selected_queues(
+    cluster: Cluster, row: Archive, archiver: Archiver
+) -> None:
+    publish(cluster, "held", [b"a"])
+    publish(cluster, "released", [b"b"], arguments={"x-delivery-paused": True})
+    adapter, keys = row.cluster.adapter(), [["/", "held"], ["/", "released"]]
+    adapter.traffic_control().pause(("/", "held"), by="ana", reason="", duration_s=None, resume_rate=None)
+    adapter.traffic_control().resume(("/", "released"), None)
+    archive_until(archiver, row)
+    saved = Backup.objects.get(operation=run_to_success(schedule.start(row.cluster, dispatch=False)))
+    recovered = recover(row, ArchivedLogs(ArchiveStore(), row.name, Keys.load()).head.moment)
+    for prefix, backup in (("saved-", saved), ("recovered-", recovered)):
+        params = {"backup": backup.name, "queues": keys, "prefix": prefix}
+        run_to_success(runner.plan_and_confirm(Restore(), row.cluster, params))
+        gate = cluster.control.call("queue_at_leader", {"vhost": "/", "name": f"{prefix}held"})["gate"]
+        assert (gate["paused"], gate["paused_by"]) == ("operator", "ana")
+        assert get_and_ack(cluster, f"{prefix}released", 1) == [b"b"]

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import TypeVar
 
-from brokers.adapters.entries import MessageBlock
+from brokers.adapters.entries import PAUSE_FIELD, MessageBlock
 from brokers.backups.archive.queue_index import Track
 from brokers.backups.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backups.errors import BackupError
@@ -92,7 +92,7 @@ def extract(
             yield ExtractProgress(number - 1, note % numbers)
         if row.messages != recovered.messages:
             raise BackupError(f"found only {row.messages} of {recovered.messages} messages of {track.name!r}")
-        row.done = True
+        row.pause, row.done = recovered.pause(track.arguments), True
         row.save()
         yield ExtractProgress(number, gettext("saved %(queue)s") % {"queue": track.name}, is_mid_queue=False)
     _finish_backup(archive, point, backup, store, keys)
@@ -128,7 +128,13 @@ def _save_part(row: BackupQueue, blocks: Sequence[MessageBlock], store: Store, k
 def _finish_backup(
     archive: ArchiveReader, point: RecoveryPoint, backup: Backup, store: Store, keys: Keys
 ) -> None:
-    raw = json.dumps(archive.definitions(point)).encode()
+    definitions = archive.definitions(point)
+    pauses = {row.key: row.pause for row in backup.queues.filter(pause__isnull=False)}
+    queues = [
+        {**row, PAUSE_FIELD: pause} if (pause := pauses.get((row["vhost"], row["name"]))) else row
+        for row in definitions.get("queues", ())
+    ]
+    raw = json.dumps({**definitions, "queues": queues}).encode()
     backup.definitions = asdict(put_file(store, keys, backup.name, DEFINITIONS_FILE, raw))
     backup.cut = datetime.fromtimestamp(point.moment, UTC)
     backup.cluster_uid = point.cluster_id

@@ -6,9 +6,10 @@ Bodies are read on demand and never cached, so memory use does not grow with the
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
-from brokers.adapters.entries import Entry, EntryMessages, MessageBlock, QueueState
+from brokers.adapters.entries import Entry, EntryMessages, MessageBlock, QueueState, export_pause
 from brokers.backups.archive.base_snapshots import BaseSnapshotReader
 from brokers.backups.archive.manifest import Frame
 from brokers.backups.errors import BackupError
@@ -85,6 +86,10 @@ class RecoveredQueue:
     def bytes(self) -> int:
         """The total size of their bodies."""
         return self._state.bytes
+
+    def pause(self, arguments: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Return an operator's pause as in exported definitions, given the queue's ``arguments``."""
+        return export_pause(self._state.gate, arguments)
 
     def blocks(self) -> Iterator[MessageBlock]:
         """Yield the unsettled messages in order, at their original positions. Raises BackupError."""

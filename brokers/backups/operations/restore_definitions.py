@@ -9,6 +9,7 @@ from typing import Any, Final
 from pydantic import Field
 
 from brokers.adapters.definition_items import Definitions, Omission, Row, items_of, label_of
+from brokers.adapters.entries import PAUSE_FIELD
 from brokers.adapters.interfaces.content import Content, definition_key
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.backups.definitions_diff import diff_definitions, differing_fields, format_names
@@ -21,8 +22,11 @@ from brokers.utils.translatable import gettext as _
 
 ACCESS_SECTIONS: Final = frozenset({"users", "permissions", "topic_permissions"})
 """The sections that grant access, which an administrator may have revoked since the backup."""
-INCONCLUSIVE_FIELDS: Final = frozenset({"password_hash", "hashing_algorithm", "description"})
-"""Fields that differ between any two clusters: hashes are salted, and each broker has its own text for "/"."""
+INCONCLUSIVE_FIELDS: Final = frozenset({"password_hash", "hashing_algorithm", "description", PAUSE_FIELD})
+"""Fields whose difference is no conflict.
+
+Hashes are salted, each broker has its own text for "/", and an operator may pause a queue for the restore.
+"""
 MAX_WARNINGS: Final = 100
 
 

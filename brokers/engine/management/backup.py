@@ -23,6 +23,7 @@ from brokers.engine.control.protocol import (
     timed_out,
     too_busy,
 )
+from brokers.engine.control.rows import Row
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.messages.blocks import BlockReader, MessageBlock
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
@@ -89,10 +90,13 @@ class BackupApi(Api):
         self._view = view
 
     async def do_definitions(self, params: Params) -> object:
-        return {"cluster": self._state.cluster, "definitions": add_pauses(export(self._state), self._view)}
+        return {"cluster": self._state.cluster, "definitions": self._add_pauses(export(self._state))}
 
     async def do_list_definitions(self, params: Params) -> object:
-        return add_pauses(await export_complete(self._state, names(params, "sections")), self._view)
+        return self._add_pauses(await export_complete(self._state, names(params, "sections")))
+
+    def _add_pauses(self, definitions: dict[str, list[Row]]) -> dict[str, list[Row]]:
+        return add_pauses(definitions, self._state, self._queues, self._view)
 
     async def do_import_definitions(self, params: Params) -> object:
         definitions, overwrite = table(params, "definitions"), flag(params, "overwrite", False)

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from brokers.engine.control.gate_rows import PAUSE_FIELD
+from brokers.engine.control.gate_rows import PAUSE_FIELD, DeliveryGate
 from brokers.engine.control.params import Params, text
 from brokers.engine.control.protocol import NO_QUORUM, ControlError, bad_params, conflict, outcome_unknown
-from brokers.engine.control.rows import Row
+from brokers.engine.control.rows import Row, parse_row
 from brokers.engine.core.amqp.properties import MAX_TTL_MS
-from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT
+from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT, MetadataState
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.engine.core.queue.arguments import RATE_EXPECTATION, STREAM, parse_rate
 from brokers.engine.core.queue.gate import Gate
+from brokers.engine.core.queue.gate_record import OPEN_GATE, GateRecord, export_pause
 from brokers.engine.node.cluster.rpc import (
     POLL_INTERVAL_S,
     LeaderApi,
@@ -119,19 +120,39 @@ class TrafficControlApi(LeaderApi):
         return row
 
 
-def add_pauses(definitions: dict[str, list[Row]], view: ClusterRows) -> dict[str, list[Row]]:
-    """Add operators' pauses to exported queues. They are in the queues' logs, so take them from the statistics."""
-    gates = {(row["vhost"], row["name"]): row.get("gate") for row in view.snapshot()["queues"]}
+def add_pauses(
+    definitions: dict[str, list[Row]], state: MetadataState, queues: Queues, view: ClusterRows
+) -> dict[str, list[Row]]:
+    """Add operators' pauses to exported queues. They are in the queues' logs, and not in the metadata."""
     for row in definitions.get("queues", ()):
-        gate = gates.get((row["vhost"], row["name"]))
-        if gate and gate["paused"] == "operator":
-            row[PAUSE_FIELD] = {
-                "by": gate["paused_by"],
-                "reason": gate["pause_reason"],
-                "until": gate["paused_until"],
-                "resume_rate": gate["resume_rate"],
-            }
+        vhost = state.vhosts.get(row["vhost"])
+        info = None if vhost is None else vhost.queues.get(row["name"])
+        if info is None:
+            continue
+        # Unlike the statistics, a replica also knows the pause while the queue has no leader.
+        replica = queues.replicas.get(info.group)
+        record = (
+            _reported_record(view.queue(info.vhost, info.name)) if replica is None else replica.state.gate
+        )
+        if (pause := export_pause(record, info.arguments)) is not None:
+            row[PAUSE_FIELD] = pause
     return definitions
+
+
+def _reported_record(row: Row | None) -> GateRecord:
+    """Return the pause in the statistics of a queue that has no replica on this node."""
+    if row is None:
+        return OPEN_GATE
+    gate = parse_row(DeliveryGate, row.get("gate") or {})
+    if gate.paused != "operator":
+        return GateRecord(was_resumed=gate.paused is None and bool(row["leader"]))
+    return GateRecord(
+        paused_at=round(1000 * (gate.paused_at or 0)),
+        paused_until=None if gate.paused_until is None else round(1000 * gate.paused_until),
+        paused_by=gate.paused_by,
+        pause_reason=gate.pause_reason,
+        resume_rate=gate.resume_rate,
+    )
 
 
 def parse_pause(params: Params, now: int) -> tuple[str, str, int | None, float | None]:

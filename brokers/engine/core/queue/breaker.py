@@ -109,7 +109,9 @@ class FailureWindow:
 class Probes:
     """Schedules and evaluates single deliveries, while the breaker is open. Times are in milliseconds."""
 
-    def __init__(self, rules: BreakerRules, failed_count: int, now: int, suspects: Sequence[int] = ()) -> None:
+    def __init__(
+        self, rules: BreakerRules, failed_count: int, now: int, suspects: Sequence[int] = ()
+    ) -> None:
         self._rules = rules
         self._suspects = suspects
         self.failed_count = failed_count

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from brokers.engine.core.messages.table_values import to_compact_json
+from brokers.engine.core.messages.table_values import Arguments, to_compact_json
 from brokers.engine.core.queue.entries import GATE
 
 
@@ -45,6 +45,20 @@ class GateRecord(NamedTuple):
 
 
 OPEN_GATE = GateRecord()
+
+
+def export_pause(record: GateRecord, arguments: Arguments) -> dict[str, Any] | None:
+    """Return the parameters of ``pause_queue`` that restore an operator's pause, or None if none are needed."""
+    if record.paused_at is not None:
+        return {
+            "by": record.paused_by,
+            "reason": record.pause_reason,
+            "until": None if record.paused_until is None else record.paused_until / 1000,
+            "resume_rate": record.resume_rate,
+        }
+    if record.was_resumed and arguments.get("x-delivery-paused") is True:
+        return {"until": 1}  # A pause that has ended lifts the argument's pause, as the operator did.
+    return None
 
 
 def encode_gate(record: GateRecord) -> bytes:

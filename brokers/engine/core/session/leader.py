@@ -548,7 +548,9 @@ class QueueLeader:
             self._deliveries.serve_gets()
         if is_gated and not awaits_requeues:
             has_demand = dispatcher.has_demand() or bool(self._requests.gets)
-            self.gate.finish(has_backlog=dispatcher.ready > 0, has_demand=has_demand, delayed_count=len(dispatcher.parked))
+            self.gate.finish(
+                has_backlog=dispatcher.ready > 0, has_demand=has_demand, delayed_count=len(dispatcher.parked)
+            )
         if self.readers:
             has_more |= self._deliveries.serve_readers()
         if self._requests.commands:
