@@ -159,7 +159,7 @@ class Dispatcher:
         """The message position that the delivery bound (watermark) must exceed for delivery to continue."""
         if self.groups is not None:
             run = self.groups.next()
-            return max(self.groups.sent, 0 if run is None else run[0])
+            return max(self.groups.requested_end, 0 if run is None else run[0])
         if self.state.priorities is not None and not self.state.priorities.is_empty:
             return self.state.next_position
         next_run = self._ready.next(self.state.next_position)
@@ -395,8 +395,11 @@ class Dispatcher:
         return bool(self.expired) or self.is_blocked_by_watermark() or self.is_searching
 
     def _next_by_group(self, ceiling: int) -> ReadyRun | None:
-        run = None if self.groups is None else self.groups.next()
-        if run is None or run[0] >= ceiling:
+        if self.groups is None or (run := self.groups.next()) is None:
+            return None
+        if run[0] >= ceiling:
+            # A probe passes over deliverable messages, so ``cursor`` cannot find this one by itself.
+            self.groups.requested_end = max(self.groups.requested_end, run[0] + 1)
             return None
         return ReadyRun(None, run[0], *self._ready.split_at_redelivery(run[0], min(run[1], ceiling)))
 
@@ -436,8 +439,8 @@ class Dispatcher:
         ceiling = min(state.next_position, state.watermark)
         if self.groups is not None:
             ready_run = self._next(limit, ceiling, self._next_by_group)
-            if ready_run is not None and ready_run.end > self.groups.sent:
-                self.groups.sent = ready_run.end
+            if ready_run is not None and ready_run.end > self.groups.requested_end:
+                self.groups.requested_end = ready_run.end
         elif not self._ready.is_fifo and self.is_blocked_by_watermark():
             return None  # Messages below the watermark must not overtake the one whose turn it is.
         else:

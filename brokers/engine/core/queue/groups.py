@@ -112,8 +112,8 @@ class GroupScheduler:
         withheld: Sequence[IntervalSet],
     ) -> None:
         self.index = index
-        self.sent = 0
-        """The position from which on this scheduler has released no message."""
+        self.requested_end = 0
+        """The position after the last message that was delivered, or that waits for the watermark."""
         self.is_behind = False
         """True if the work limit of this event loop iteration was reached, so ``next`` may have missed messages."""
         self._state = state

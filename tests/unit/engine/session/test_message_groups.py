@@ -151,6 +151,18 @@ def test_an_open_breaker_probes_with_another_group() -> None:
     assert sorted(queue.delivered()) == [0, 3, 4, 6]
 
 
+def test_a_probe_reaches_a_group_behind_the_backlog_of_a_failing_group() -> None:
+    queue = GroupedQueue(breaker_threshold=50, breaker_window=4, breaker_backoff="100")
+    queue.send(*"abcd", *"a" * 1000)
+    queue.consume(credit=4)
+    queue.settle(REQUEUE, *queue.delivered())
+    queue.send("e")
+    for position in (0, 1, 2, 3, 1004):
+        queue.wait(100)
+        assert queue.delivered() == [position]
+        queue.settle(REQUEUE, position)
+
+
 @pytest.mark.parametrize(
     "arguments",
     [{"x-max-priority": 3}, {"x-queue-type": "stream"}, {"x-group-header": ""}, {"x-group-header": 1}],
@@ -300,6 +312,14 @@ class GroupsModel(RuleBasedStateMachine):
     @rule()
     def confirm_dead_letters(self) -> None:
         self.queue.confirm_dead_letters(self.queue.take_dead_letters())
+
+    @rule()
+    def compact(self) -> None:
+        queue = self.queue
+        queue.leader.compactor._cutoff_offset, queue.leader.compactor.is_active = queue.state.log.total, True
+        queue.run_until_idle()
+        first = queue.state.keep_from()
+        queue.log = {index: payload for index, payload in queue.log.items() if index >= first}
 
     @rule()
     def purge(self) -> None:
