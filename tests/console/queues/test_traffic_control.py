@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGro
 from brokers.adapters.rabbitmq.unsupported import UNSUPPORTED_REASONS
 from brokers.adapters.types import DeliveryGate
 from brokers.models import Cluster, Operation
+from brokers.moves.planning import move_refusal
 from brokers.operations import OPERATION_TYPES, worker
 from brokers.operations.base import Plan
 from brokers.operations.bulk import MAX_INLINE_QUEUES
@@ -181,3 +182,8 @@ def test_group_names_need_the_permission_to_read_messages(
     assert html.count("&lt;ana&gt;") == 2
     assert "Only the first 7 messages were counted." in html
     assert login_as("observer").get(url("queue-groups", "hello")).status_code == 403
+
+
+@pytest.mark.parametrize("gate", [PAUSED, TRIPPED])
+def test_stopped_queue_cannot_be_moved_to_another_cluster(gate: DeliveryGate) -> None:
+    assert "Resume its deliveries" in move_refusal(queue("orders", messages=1, gate=gate))

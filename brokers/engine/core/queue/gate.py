@@ -203,6 +203,11 @@ class Gate:
         if self.probes is not None:
             self.probes.record_sent(first, self._now)
 
+    def refund(self, count: int) -> None:
+        """Restore the allowance for ``count`` deliveries that did not reach their client."""
+        if self.rate is not None:
+            self._limiter.refund(count)
+
     def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int) -> None:
         """End the iteration.
 

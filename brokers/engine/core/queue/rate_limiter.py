@@ -50,6 +50,10 @@ class RateLimiter:
         if count:
             self._catch_up_until = None
 
+    def refund(self, count: int) -> None:
+        """Return ``count`` tokens. The next ``refill`` discards those that exceed the capacity."""
+        self._spent_until_ns -= count * self._interval_ns
+
     def record_demand(self, *, has_backlog: bool, has_demand: bool) -> None:
         """Record whether messages and consumers remain, which decides whether unused tokens accumulate."""
         if not has_backlog:

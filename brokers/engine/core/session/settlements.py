@@ -123,6 +123,9 @@ class Settlements:
                 self._pending_returns.append(
                     (MessageEvent.RETURNED, recipient, reason, _split_runs(returned))
                 )
+                if reason is ReturnReason.UNSENT:
+                    # A channel whose shared prefetch is exhausted returns a delivery, and then asks for it again.
+                    self._gate.refund(sum(end - first for first, end in returned))
                 if breaker is not None:
                     _record_outcome(breaker, recipient, returned, message.outcome)
         else:

@@ -14,7 +14,7 @@ from brokers.engine.core.queue.settings import NO_GATE_RULES, resolve_settings
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.expiry_and_limits import NEVER
 from brokers.engine.core.session.recorder import ConsumerIdentity, encode_identity
-from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
+from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE, UNSENT
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
 TICK_MS = 20
@@ -275,6 +275,17 @@ def test_single_active_consumer_gets_the_whole_rate() -> None:
     queue.consume(2)
     queue.wait(999)
     assert (len(queue.delivered(1)), queue.delivered(2)) == (10, [])
+
+
+def test_delivery_that_a_full_channel_returns_does_not_count_toward_the_rate() -> None:
+    queue = filled(5, delivery_rate=1)
+    queue.consume()
+    queue.leader.receive(NODE, m.Limit(1, 1, 0, True))
+    queue.settle(UNSENT, *queue.delivered())
+    queue.wait(5)
+    queue.leader.receive(NODE, m.Limit(1, 1, 3, True))
+    queue.run_until_idle()
+    assert queue.delivered() == [0]
 
 
 def test_get_and_consumers_take_turns() -> None:
