@@ -129,12 +129,13 @@ def _finish_backup(
     archive: ArchiveReader, point: RecoveryPoint, backup: Backup, store: Store, keys: Keys
 ) -> None:
     definitions = archive.definitions(point)
-    pauses = {row.key: row.pause for row in backup.queues.filter(pause__isnull=False)}
-    queues = [
-        {**row, PAUSE_FIELD: pause} if (pause := pauses.get((row["vhost"], row["name"]))) else row
-        for row in definitions.get("queues", ())
-    ]
-    raw = json.dumps({**definitions, "queues": queues}).encode()
+    if pauses := {row.key: row.pause for row in backup.queues.filter(pause__isnull=False)}:
+        queues = [
+            {**row, PAUSE_FIELD: pause} if (pause := pauses.get((row["vhost"], row["name"]))) else row
+            for row in definitions["queues"]
+        ]
+        definitions = {**definitions, "queues": queues}
+    raw = json.dumps(definitions).encode()
     backup.definitions = asdict(put_file(store, keys, backup.name, DEFINITIONS_FILE, raw))
     backup.cut = datetime.fromtimestamp(point.moment, UTC)
     backup.cluster_uid = point.cluster_id
