@@ -151,6 +151,18 @@ def test_an_open_breaker_probes_with_another_group() -> None:
     assert sorted(queue.delivered()) == [0, 3, 4, 6]
 
 
+def test_a_probe_reaches_a_group_behind_the_backlog_of_a_failing_group() -> None:
+    queue = GroupedQueue(breaker_threshold=50, breaker_window=4, breaker_backoff="100")
+    queue.send(*"abcd", *"a" * 1000)
+    queue.consume(credit=4)
+    queue.settle(REQUEUE, *queue.delivered())
+    queue.send("e")
+    for position in (0, 1, 2, 3, 1004):
+        queue.wait(100)
+        assert queue.delivered() == [position]
+        queue.settle(REQUEUE, position)
+
+
 @pytest.mark.parametrize(
     "arguments",
     [{"x-max-priority": 3}, {"x-queue-type": "stream"}, {"x-group-header": ""}, {"x-group-header": 1}],
@@ -174,7 +186,25 @@ def test_a_new_leader_passes_a_blocked_group_without_reading_it() -> None:
     assert (queue.delivered(), queue.reads) == ([20_000], 2)
 
 
-def test_the_search_behind_interleaved_groups_takes_several_iterations() -> None:
+def test_a_new_leader_skips_interleaved_blocked_groups_and_later_delivers_them_in_order() -> None:
+    queue = GroupedQueue()
+    for _ in range(20):
+        queue.send(*"ab" * 499, "c", "a")
+    queue.send("d")
+    queue.change_leader({1: [0, 1]}, credit=2)
+    queue.leader.receive(NODE, m.Credit(1, 1, 2, 0))
+    assert not queue.leader.pump(queue.now)
+    queue.run_until_idle()
+    assert queue.delivered() == [998, 20_000]
+    for position in range(998, 19_000, 1000):
+        queue.settle(ACK, position)
+        assert queue.delivered() == [position + 1000]
+
+
+def test_the_search_behind_interleaved_groups_takes_several_iterations(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(groups, "MAX_SKIPPED_GROUPS", 1)
     queue = GroupedQueue()
     for _ in range(20):
         queue.send(*"ab" * 500)
@@ -245,7 +275,7 @@ class GroupsModel(RuleBasedStateMachine):
         self.queue.change_leader(self.unacked, PREFETCH)
 
     @rule(
-        names=st.text("aabc-", min_size=1, max_size=12) | st.just("a" * 17),
+        names=st.text("aabc-", min_size=1, max_size=12) | st.sampled_from(["a" * 17, "ab" * 9]),
         priority=st.sampled_from([0, 0, 9]),
     )
     def publish(self, names: str, priority: int) -> None:
@@ -282,6 +312,14 @@ class GroupsModel(RuleBasedStateMachine):
     @rule()
     def confirm_dead_letters(self) -> None:
         self.queue.confirm_dead_letters(self.queue.take_dead_letters())
+
+    @rule()
+    def compact(self) -> None:
+        queue = self.queue
+        queue.leader.compactor._cutoff_offset, queue.leader.compactor.is_active = queue.state.log.total, True
+        queue.run_until_idle()
+        first = queue.state.keep_from()
+        queue.log = {index: payload for index, payload in queue.log.items() if index >= first}
 
     @rule()
     def purge(self) -> None:
