@@ -11,7 +11,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.tails import TailSource
 from brokers.adapters.interfaces.topology import Binding, Exchange
-from brokers.adapters.rabbitmq.tails import check_tailable
+from brokers.adapters.rabbitmq import tails
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
@@ -41,8 +41,25 @@ def test_tail_does_not_take_messages_from_the_alternate_exchange(cluster: Cluste
         topology.delete_exchange("/", name)
 
 
+def test_tail_keeps_its_bindings_in_sync(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tails, "MAX_BINDINGS", 4)
+    monkeypatch.setattr(tails, "BINDING_SYNC_INTERVAL_S", 0.0)
+    topology = cluster.topology()
+    topology.declare_queue("/", "synced", arguments={"x-queue-type": "classic"})
+    with closing(cluster.tail(TailSource("exchange", "/", "synced"))) as tail:
+        for _declaration in range(2):  # Deleting the exchange also removes the tail's bindings.
+            topology.declare_exchange(Exchange("/", "synced", "direct"))
+            for key in "abc":
+                topology.bind(Binding("/", "synced", "queue", "synced", key))
+            for _read in range(2):  # The tail's own bindings must not count toward the limit.
+                tail.read()
+                assert (topology.bindings("/", source="synced").total, tail.warnings) == (6, [])
+            topology.delete_exchange("/", "synced")
+    topology.delete_queue(("/", "synced"))
+
+
 def test_queues_and_exchanges_that_choose_one_queue_are_refused(cluster: Cluster) -> None:
     with pytest.raises(RequestRejected, match="without consuming"):
         cluster.tail(TailSource("queue", "/", "tailed"))
     with pytest.raises(RequestRejected, match="x-consistent-hash"):
-        check_tailable(Exchange("/", "shards", "x-consistent-hash"))
+        tails.check_tailable(Exchange("/", "shards", "x-consistent-hash"))

@@ -33,7 +33,6 @@ from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.shovels import Shovels
 from brokers.adapters.interfaces.tails import Tail, TailSource
-from brokers.adapters.interfaces.topology import Topology
 from brokers.adapters.rabbitmq import connection_test
 from brokers.adapters.rabbitmq.administration import RabbitMQAdministration
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
@@ -303,7 +302,7 @@ class RabbitMQCluster(Cluster):
     def clients(self) -> Clients:
         return RabbitMQClients(self._management)
 
-    def topology(self) -> Topology:
+    def topology(self) -> RabbitMQTopology:
         return RabbitMQTopology(self._management, self._counts)
 
     def administration(self) -> Administration:

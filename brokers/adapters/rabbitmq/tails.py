@@ -14,8 +14,8 @@ from typing import Final
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
-from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Binding, Exchange, Topology
-from brokers.engine.control.listing import Query
+from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Binding, Exchange
+from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.engine.control.tail_rows import build_batch
 from brokers.engine.core.amqp import methods
 from brokers.engine.core.amqp.routes import join_route
@@ -62,14 +62,15 @@ def check_tailable(exchange: Exchange) -> None:
 class RabbitMQTail(Tail):
     """Consumes copies of an exchange's routable messages. ``connect`` opens a connection to its virtual host."""
 
-    def __init__(self, topology: Topology, connect: Callable[[], AmqpClient], source: TailSource) -> None:
+    def __init__(
+        self, topology: RabbitMQTopology, connect: Callable[[], AmqpClient], source: TailSource
+    ) -> None:
         self._topology = topology
         self._connect = connect
         self._source = source
         self._sampler = Sampler(MessageSearch.parse(source.search), time.time)
         self._client: AmqpClient | None = None
         self._queue = ""
-        self._bindings: dict[str, Binding] = {}
         self._sync_due_at = 0.0
 
     def read(self) -> TailBatch:
@@ -85,7 +86,7 @@ class RabbitMQTail(Tail):
     def close(self) -> None:
         if self._client is not None:
             self._client.close()
-        self._client, self._bindings, self._sync_due_at = None, {}, 0.0
+        self._client, self._sync_due_at = None, 0.0
 
     def _open(self) -> AmqpClient:
         check_tailable(self._topology.exchange(self._source.vhost, self._source.name))
@@ -98,18 +99,21 @@ class RabbitMQTail(Tail):
 
     def _sync_bindings(self, client: AmqpClient) -> None:
         vhost, exchange = self._source.vhost, self._source.name
-        listing = self._topology.bindings(vhost, source=exchange, query=Query(count=MAX_BINDINGS))
-        # The bindings of tails are not copied, or they would outlive the application's.
-        wanted = {
-            repr((binding.routing_key, binding.arguments)): binding
-            for binding in listing.rows
-            if not binding.destination.startswith(QUEUE_PREFIX)
-        }
-        for key in self._bindings.keys() - wanted.keys():
-            old = self._bindings[key]
+        # RabbitMQ is the source of truth for the tail's own bindings too: deleting an exchange removes them.
+        current: dict[str, Binding] = {}
+        available: dict[str, Binding] = {}
+        for binding in self._topology.all_bindings_from(vhost, exchange):
+            key = repr((binding.routing_key, sorted(binding.arguments.items())))
+            if binding.destination == self._queue:
+                current[key] = binding
+            elif not binding.destination.startswith(QUEUE_PREFIX):  # A copy would outlive the original.
+                available[key] = binding
+        wanted = set(sorted(available)[:MAX_BINDINGS])
+        for key in current.keys() - wanted:
+            old = current[key]
             unbind = methods.QueueUnbind(self._queue, exchange, old.routing_key, dict(old.arguments))
             client.call(unbind, methods.QueueUnbindOk)
-        if added := [wanted[key] for key in wanted.keys() - self._bindings.keys()]:
+        if added := [available[key] for key in wanted - current.keys()]:
             # The exchange may have been declared again with another type.
             check_tailable(self._topology.exchange(vhost, exchange))
             for new in added:
@@ -117,9 +121,9 @@ class RabbitMQTail(Tail):
                     self._queue, exchange, new.routing_key, arguments=dict(new.arguments)
                 )
                 client.call(bind, methods.QueueBindOk)
-        self._bindings, self._sync_due_at = wanted, time.monotonic() + BINDING_SYNC_INTERVAL_S
+        self._sync_due_at = time.monotonic() + BINDING_SYNC_INTERVAL_S
         self.warnings = []
-        if listing.total > len(listing.rows):
+        if len(available) > MAX_BINDINGS:
             self.warnings = [_("Only messages that match the first %s bindings are shown.") % MAX_BINDINGS]
         elif not wanted:
             self.warnings = [_("The exchange has no bindings, so there are no messages to show.")]

@@ -93,13 +93,13 @@ class RabbitMQTopology(Topology):
             rows = [row for row in rows if row["type"] == query.state]
         bindings = [row for row in self._api.get("bindings", *vhost) if row["source"]]
         outgoing, incoming = Counter(map(_source, bindings)), Counter(map(_target, bindings))
-        alternates = self._alternate_exchanges(rows, *vhost)
+        alternates = self._alternate_exchanges([row for row in rows if row["name"]], *vhost)
         exchanges = [
             _parse_exchange(
                 row,
                 outgoing[row["vhost"], row["name"]],
                 incoming[row["vhost"], "exchange", row["name"]],
-                alternates[row["vhost"], row["name"]],
+                alternates.get((row["vhost"], row["name"])),
             )
             for row in rows
         ]
@@ -115,6 +115,12 @@ class RabbitMQTopology(Topology):
         incoming = self._get_bindings("exchanges", vhost, name, "bindings", "destination")
         alternate = self._alternate_exchanges([row], vhost)[vhost, name]
         return _parse_exchange(row, len(bindings), len(incoming), alternate)
+
+    @expect_rabbitmq_response()
+    def all_bindings_from(self, vhost: str, exchange: str) -> list[Binding]:
+        """Return the outgoing bindings of an exchange, without the page limit of ``bindings``."""
+        rows = self._get_bindings("exchanges", vhost, exchange, "bindings", "source")
+        return [_parse_binding(row) for row in rows]
 
     def _alternate_exchanges(
         self, exchanges: Iterable[Row], *vhost: str

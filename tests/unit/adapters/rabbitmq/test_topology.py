@@ -6,6 +6,7 @@ import pytest
 
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.topology import Binding
+from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, binding, exchange, policy, queue, vhost
 
@@ -42,6 +43,15 @@ def test_route_is_computed_from_listed_topology() -> None:
     assert topology.route("/", "", "nowhere").unroutable
     with pytest.raises(RequestRejected, match="cannot be predicted, because its type is 'x-random'"):
         topology.route("/", "dice", "any")
+
+
+def test_statistics_include_the_default_exchange() -> None:
+    rows = (
+        RabbitMQTopology(FakeManagementApi(RESPONSES).management)
+        .exchanges_with_statistics(Query(vhost="/"))
+        .rows
+    )
+    assert [(row.name, row.alternate) for row in rows[:2]] == [("", None), ("in", "rest")]
 
 
 def test_policy_tie_is_resolved_as_rabbitmq_reports() -> None:
