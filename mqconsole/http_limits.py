@@ -7,6 +7,7 @@ no setting for these limits, and no hook other than its HTTP factory, which ``in
 from __future__ import annotations
 
 import logging
+import re
 import resource
 from collections import Counter
 from functools import partial
@@ -38,6 +39,8 @@ MAX_ANONYMOUS_BODY_BYTES: Final = 512 << 10
 MAX_USER_BODY_BYTES: Final = 16 << 20
 """The max request body of a signed-in user or an operator's token: an edited dead letter or a message upload."""
 MAX_ADMIN_BODY_BYTES: Final = MAX_DEFINITIONS_BYTES + (1 << 20)
+TOKEN_UPLOAD_PATH: Final = re.compile(rb"/api/v1/clusters/[^/?]+/queues/[^/?]+/[^/?]+/uploads")
+"""The only endpoint that accepts a large body with an API token."""
 MAX_READ_AHEAD_BYTES: Final = 256 << 10
 """Data that may still arrive after reading was paused to look up the session."""
 MAX_WEBSOCKET_MESSAGE_BYTES: Final = 4096
@@ -72,7 +75,7 @@ def max_body_bytes(session_key: str) -> int:
 
 
 def max_token_body_bytes(key: str) -> int:
-    """Return the max body size for a request with this API token. Runs in a thread of its own."""
+    """Return the max body size for a message upload with this API token. Runs in a thread of its own."""
     try:
         scopes = (ApiToken.Scope.OPERATE, ApiToken.Scope.ADMIN)
         token = ApiToken.objects.filter(digest=ApiToken.hash_key(key), scope__in=scopes).first()
@@ -147,7 +150,7 @@ class LimitedConnection(ProtocolWrapper):
 
 
 class LimitedRequest(WebRequest):
-    """A request whose body may be large only for a user with a role, or with an operator's API token."""
+    """A request whose body may be large only for a user with a role, or for an upload with an operator's token."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Django parses forms. Twisted would parse them too, in the event loop and without limits.
@@ -206,6 +209,11 @@ class LimitedRequest(WebRequest):
         )
         return is_signed(settings.MQ_HOME, forwarded_for, signature)
 
+    def _is_upload(self) -> bool:
+        # Twisted sets ``method`` and ``path`` only after the whole body has arrived.
+        method, uri = self.channel._command, self.channel._path
+        return method == b"POST" and TOKEN_UPLOAD_PATH.fullmatch(uri.partition(b"?")[0]) is not None
+
     def _check_size(self) -> None:
         size = max(self._declared_bytes, self._received_bytes)
         if size <= MAX_ANONYMOUS_BODY_BYTES or self._connection.is_rejected:
@@ -221,7 +229,7 @@ class LimitedRequest(WebRequest):
     def _look_up_limit(self) -> None:
         session_key = self.getCookie(settings.SESSION_COOKIE_NAME.encode())
         scheme, _, key = (self.getHeader(b"authorization") or b"").decode("latin-1").partition(" ")
-        if scheme.lower() == "bearer" and key.startswith(ApiToken.PREFIX):
+        if scheme.lower() == "bearer" and key.startswith(ApiToken.PREFIX) and self._is_upload():
             look_up = partial(max_token_body_bytes, key.strip())
         elif session_key and session_key.isalnum():
             look_up = partial(max_body_bytes, session_key.decode("ascii"))

@@ -14,7 +14,7 @@ import time
 import zlib
 from collections.abc import Iterator
 from itertools import accumulate, count
-from typing import IO, Final
+from typing import IO, Any, Final
 
 from django.conf import settings
 
@@ -35,15 +35,22 @@ from brokers.utils.translatable import gettext as _
 MAX_UPLOAD_BYTES: Final = 15 << 20
 """The max size of a file that is sent over HTTP. With its form, it fits in the request body of any user."""
 MAX_UNPACKED_UPLOAD_BYTES: Final = 128 << 20
-"""The max size of such a file after decompression, which bounds the work of one request."""
+"""The max size of such a file after decompression."""
+MAX_UPLOAD_LINE_BYTES: Final = 24 << 20
+"""The max line of such a file. It holds a body of 16 MiB, which is RabbitMQ's default limit, in base64."""
+MAX_UPLOAD_CPU_S: Final = 20.0
+"""The CPU time for checking such a file. Its size is no bound, because short lines cost far more per byte."""
 MAX_LINE_BYTES: Final = MAX_MESSAGE_BYTES * 3 // 2
 """Enough for the largest body in base64, and its properties."""
+MAX_METADATA_BYTES: Final = 2 << 20
+"""The max size of a line without its payload. Parsed JSON can take 30 times as much memory as its text."""
 BLOCK_BYTES: Final = 256 << 10
 MAX_STORED_UPLOADS: Final = 100
 RETENTION_S: Final = 24 * 3600
 NAME_PATTERN: Final = re.compile(r"([0-9]{10})-[0-9a-f]{16}")
 """The name of an upload starts with its Unix time, so that even an incomplete one expires."""
 GZIP_MAGIC: Final = b"\x1f\x8b"
+_PAYLOAD: Final = re.compile(rb'"payload"\s*+:\s*+"(?:[^"\\]++|\\.)*+"')
 
 
 class InvalidExport(ValueError):
@@ -55,8 +62,8 @@ def store_upload(
 ) -> Manifest:
     """Validate and store the export ``file`` for an import into ``queue``. Memory use does not grow with its size.
 
-    ``max_bytes`` limits the decompressed size. Raises ``InvalidExport``, ``AccessDenied`` and ``ClusterError``,
-    and then leaves nothing in the store.
+    ``max_bytes`` limits the decompressed size, and turns on the other limits for HTTP requests. Raises
+    ``InvalidExport``, ``AccessDenied`` and ``ClusterError``, and then leaves nothing in the store.
     """
     cluster.authorize(Access(writes=(Resource(queue),)))
     cluster.adapter().queue(*queue)
@@ -131,7 +138,8 @@ def _lines(file: IO[bytes], max_bytes: int | None) -> Iterator[tuple[int, bytes]
     is_compressed = file.read(len(GZIP_MAGIC)) == GZIP_MAGIC
     file.seek(0)
     stream = gzip.GzipFile(fileobj=file, mode="rb") if is_compressed else file
-    max_line_bytes, total = min(MAX_LINE_BYTES, max_bytes or MAX_LINE_BYTES), 0
+    max_line_bytes, total = MAX_LINE_BYTES if max_bytes is None else MAX_UPLOAD_LINE_BYTES, 0
+    deadline = time.thread_time() + MAX_UPLOAD_CPU_S
     for number in count(1):
         try:
             line = stream.readline(max_line_bytes + 1)
@@ -142,6 +150,8 @@ def _lines(file: IO[bytes], max_bytes: int | None) -> Iterator[tuple[int, bytes]
         total += len(line)
         if max_bytes is not None and total > max_bytes:
             raise InvalidExport(_("The file contains more than %s. Use mqconsole import.") % size(max_bytes))
+        if max_bytes is not None and time.thread_time() > deadline:
+            raise InvalidExport(_("Checking the file takes too long. Split it, or use mqconsole import."))
         if len(line) > max_line_bytes:
             raise _invalid_line(number, f"it is longer than {max_line_bytes:,} bytes")
         yield number, line
@@ -152,15 +162,24 @@ def _messages(file: IO[bytes], max_bytes: int | None) -> Iterator[bytes]:
         if line.isspace():
             continue
         try:
-            row = json.loads(line)
-            if not isinstance(row, dict):
-                raise ValueError("expected a JSON object")
-            message = encode_exported(row)
+            message = encode_exported(_parse_line(line))
         except json.JSONDecodeError as error:
             raise _invalid_line(number, f"invalid JSON at column {error.colno}") from error
         except (ValueError, RecursionError) as error:
             raise _invalid_line(number, f"{error!s:.200}") from error
         yield message
+
+
+def _parse_line(line: bytes) -> dict[str, Any]:
+    if len(line) > MAX_METADATA_BYTES:
+        payload_bytes = max((match.end() - match.start() for match in _PAYLOAD.finditer(line)), default=0)
+        if len(line) - payload_bytes > MAX_METADATA_BYTES:
+            raise ValueError(f"the fields other than the payload exceed {MAX_METADATA_BYTES:,} bytes")
+    # ``json.loads`` would also accept UTF-16, in which the pattern above can match outside a string.
+    row = json.loads(line.decode("utf-8-sig"))
+    if not isinstance(row, dict):
+        raise ValueError("expected a JSON object")
+    return row
 
 
 def _invalid_line(number: int, reason: str) -> InvalidExport:

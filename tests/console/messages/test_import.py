@@ -119,6 +119,23 @@ def test_the_decompressed_size_is_limited(row: Cluster, written: list[bytes]) ->
         uploads.store_upload(row, KEY, BytesIO(gzip.compress(FILE * 100)), max_bytes=1000)
 
 
+def test_only_the_payload_of_a_line_may_be_large(row: Cluster, written: list[bytes]) -> None:
+    text = "[]," * (uploads.MAX_METADATA_BYTES // 3) + '"'
+    line = json.dumps({"headers": {"payload": "x"}, "payload": text})
+    assert uploads.store_upload(row, KEY, BytesIO(line.encode())).bytes == len(text)
+    with pytest.raises(uploads.InvalidExport, match="other than the payload"):
+        uploads.store_upload(row, KEY, BytesIO(f'{{"payload": "", "x": [{text}"]}}'.encode()))
+
+
+def test_the_cpu_time_of_a_request_is_limited(
+    row: Cluster, written: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploads, "MAX_UPLOAD_CPU_S", -1.0)
+    with pytest.raises(uploads.InvalidExport, match="takes too long"):
+        uploads.store_upload(row, KEY, BytesIO(b"\n" * 100), max_bytes=1000)
+    assert uploads.store_upload(row, KEY, BytesIO(FILE)).messages == len(BODIES)
+
+
 def test_import_resumes_after_every_step(row: Cluster, written: list[bytes]) -> None:
     params = {"vhost": "/", "name": "hello", "upload": uploads.store_upload(row, KEY, BytesIO(FILE)).name}
     operation = runner.plan_and_confirm(ImportMessages(), row, ImportMessages().load(params))

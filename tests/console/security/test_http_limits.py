@@ -24,13 +24,15 @@ MAX_CONNECTIONS = 8
 PROXY = "127.0.0.9"
 SERVER = """
 import sys
+from datetime import timedelta
 import daphne.cli, django
 django.setup()
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.test import Client
+from django.utils import timezone
 from mqconsole import http_limits
-from mqconsole.accounts.models import User
+from mqconsole.accounts.models import ApiToken, User
 
 call_command("migrate", verbosity=0)
 for role in ("viewer", "admin"):
@@ -38,6 +40,8 @@ for role in ("viewer", "admin"):
     user.groups.add(Group.objects.get(name=role))
     client.force_login(user)
     print(client.session.session_key, flush=True)
+for scope in ("read", "operate"):
+    print(ApiToken.issue(user, scope, scope, timezone.now() + timedelta(days=1))[1], flush=True)
 http_limits.REQUEST_TIMEOUT_S = 4
 daphne.cli.CommandLineInterface().run(["-v", "0", "--fd", sys.argv[1], "mqconsole.asgi:application"])
 """
@@ -50,19 +54,29 @@ class Server:
 
     port: int
     sessions: dict[str, str]
+    tokens: dict[str, str]
     log: Path
 
     def connect(self, source: str = "127.0.0.1") -> socket.socket:
         return socket.create_connection(("127.0.0.1", self.port), WAIT_TIMEOUT_S, (source, 0))
 
-    def post(self, size: int, *, role: str = "", is_chunked: bool = False) -> tuple[int, int]:
+    def post(
+        self,
+        size: int,
+        *,
+        role: str = "",
+        scope: str = "",
+        path: str = "reauthenticate",
+        is_chunked: bool = False,
+    ) -> tuple[int, int]:
         """Return the status, and the number of bytes that could be sent."""
         framing = "Transfer-Encoding: chunked" if is_chunked else f"Content-Length: {size}"
         cookie = f"Cookie: sessionid={self.sessions.get(role, role)}\r\n" if role else ""
+        token = f"Authorization: Bearer {self.tokens[scope]}\r\n" if scope else ""
         block, sent = b"x" * (64 << 10), 0
         with self.connect() as client:
             client.sendall(
-                f"POST /api/v1/reauthenticate HTTP/1.1\r\nHost: localhost\r\n{cookie}{framing}\r\n\r\n".encode()
+                f"POST /api/v1/{path} HTTP/1.1\r\nHost: localhost\r\n{cookie}{token}{framing}\r\n\r\n".encode()
             )
             with suppress(ConnectionError):  # the server closes the connection after a rejection
                 while sent < size:
@@ -96,8 +110,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
             try:
                 assert process.stdout is not None
                 sessions = {role: process.stdout.readline().decode().strip() for role in ("viewer", "admin")}
+                tokens = {scope: process.stdout.readline().decode().strip() for scope in ("read", "operate")}
                 assert all(sessions.values()), (home / "web.log").read_text()
-                yield Server(listener.getsockname()[1], sessions, home / "web.log")
+                yield Server(listener.getsockname()[1], sessions, tokens, home / "web.log")
             finally:
                 process.terminate()
 
@@ -134,6 +149,22 @@ def test_the_limit_depends_on_the_session(
     server: Server, role: str, size: int, is_accepted: bool, is_chunked: bool
 ) -> None:
     assert server.post(size, role=role, is_chunked=is_chunked)[0] == (401 if is_accepted else 413)
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize(
+    ("scope", "path", "status"),
+    [
+        ("operate", "clusters/unknown/queues/~2F/orders/uploads", 404),
+        ("read", "clusters/unknown/queues/~2F/orders/uploads", 413),
+        ("operate", "clusters/unknown/operations", 413),
+        ("operate", "clusters/unknown/queues/~2F?/orders/uploads", 413),
+    ],
+)
+def test_a_token_raises_the_limit_only_for_message_uploads(
+    server: Server, scope: str, path: str, status: int, is_chunked: bool
+) -> None:
+    assert server.post(MIB, scope=scope, path=path, is_chunked=is_chunked)[0] == status
 
 
 @pytest.mark.parametrize(
