@@ -31,11 +31,38 @@ IDLE_RATIO: Final = 4
 """After rendering for t seconds, a session pauses for this multiple of t, but for less than its lease."""
 MAX_SESSIONS: Final = 16
 """The number of tails that one web process reads at a time, in all clusters."""
+MAX_SESSIONS_PER_USER: Final = 4
+"""Keeps one user, who may have access to a single queue, from taking all tails."""
 MAX_KEPT_ROWS: Final = 50
 MAX_KEPT_CHARS: Final = 2 << 20
 """Limits the HTML that is kept for browsers that join or reconnect."""
 
-_slots = threading.BoundedSemaphore(MAX_SESSIONS)
+
+class SessionSlots:
+    """Counts the running sessions by the user who started them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._by_user: Counter[int | None] = Counter()
+
+    def acquire(self, user_id: int | None) -> str:
+        """Take a slot and return "", or return the reason why there is none."""
+        with self._lock:
+            for running, limit in (
+                (self._by_user[user_id], MAX_SESSIONS_PER_USER),
+                (self._by_user.total(), MAX_SESSIONS),
+            ):
+                if running >= limit:
+                    return _("%s live tails are already running, which is the limit. Close one.") % limit
+            self._by_user[user_id] += 1
+            return ""
+
+    def release(self, user_id: int | None) -> None:
+        with self._lock:
+            self._by_user -= Counter([user_id])
+
+
+_slots = SessionSlots()
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +103,18 @@ class TailSession:
     """One running tail. Other threads may read ``status`` and ``rows``, which are replaced and never modified."""
 
     def __init__(
-        self, cluster: Cluster, source: TailSource, locale: Locale, refresh: Callable[[], None]
+        self,
+        cluster: Cluster,
+        source: TailSource,
+        user_id: int | None,
+        locale: Locale,
+        refresh: Callable[[], None],
     ) -> None:
         self.status = TailStatus()
         self.rows: Sequence[tuple[int, SafeString]] = ()
         self._cluster = cluster
         self._source = source
+        self._user_id = user_id
         self._locale = locale
         self._refresh = refresh
         self._id = secrets.token_hex(4)
@@ -97,10 +130,8 @@ class TailSession:
 
     def _run(self) -> None:
         with self._locale.active():
-            while not _slots.acquire(blocking=False):
-                self._fail(
-                    _("%s live tails are already running, which is the limit. Close one.") % MAX_SESSIONS
-                )
+            while error_message := _slots.acquire(self._user_id):
+                self._fail(error_message)
                 if self._stopped.wait(RETRY_INTERVAL_S):
                     return
             try:
@@ -111,7 +142,7 @@ class TailSession:
                 logger.exception("the live tail of %s %r failed", self._source.kind, self._source.name)
                 self._fail(_("The live tail stopped because of an internal error. Reload the page."))
             finally:
-                _slots.release()
+                _slots.release(self._user_id)
                 connections.close_all()
 
     def _follow(self, tail: Tail) -> None:

@@ -60,7 +60,8 @@ class TailPage(Page):
 
     def on_subscribed(self, refresh: Callable[[], None], locale: Locale) -> None:
         if self.is_started:
-            self._session = TailSession(self.cluster.adapter(), self.source, locale, refresh)
+            user_id = self.cluster.principal.user.pk if self.cluster.principal else None
+            self._session = TailSession(self.cluster.adapter(), self.source, user_id, locale, refresh)
             self._session.start()
 
     def on_unsubscribed(self) -> None:

@@ -12,6 +12,7 @@ from django.test import Client
 
 from brokers.adapters.interfaces.tails import Tail, TailBatch
 from brokers.live.page import Renderer
+from brokers.messages.tail_session import MAX_SESSIONS, MAX_SESSIONS_PER_USER, SessionSlots
 from brokers.models import Cluster
 from brokers.ui.base import resolve_live_page
 from monitoring.websockets.hub import Hub
@@ -59,6 +60,15 @@ def test_only_an_operator_starts_a_tail_that_binds_a_queue(
     assert message_events() == []
     resolve_live_page(f"{EXCHANGE_URL}?start=1", create_user("operator"))
     assert len(message_events()) == 1
+
+
+def test_one_user_cannot_take_all_tails() -> None:
+    slots = SessionSlots()
+    assert [slots.acquire(0) for _ in range(MAX_SESSIONS)].count("") == MAX_SESSIONS_PER_USER
+    others = [slots.acquire(user_id) for user_id in range(1, MAX_SESSIONS + 1)]
+    assert others.count("") == MAX_SESSIONS - MAX_SESSIONS_PER_USER
+    slots.release(0)
+    assert slots.acquire(0) == ""
 
 
 def test_an_invalid_search_is_explained(row: Cluster, viewer: Client) -> None:
