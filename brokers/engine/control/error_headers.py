@@ -19,7 +19,7 @@ ENCODED_MARKERS: Final = tuple(
 )
 """The content header of a failed message contains one of these byte strings."""
 
-_JAVA_CLASS: Final = re.compile(r"(?:^|\nCaused by: )((?:[\w$]+\.)+[\w$]+)(?=:|\r?\n|$)")
+_JAVA_CLASS: Final = re.compile(r"[\w$]++(?:\.[\w$]++)++(?=:|\r?\n|$)")
 
 
 class Failure(NamedTuple):
@@ -65,7 +65,8 @@ def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
     if isinstance(headers.get(_SPRING), str) and (message or stack_trace):
         exchange, key = _name(text(_SPRING)), _name(text("x-original-routingKey"))
         # Spring wraps the listener's exception, and x-exception-message is the message of the wrapped one.
-        classes = _JAVA_CLASS.findall(stack_trace)[:2]
+        sections = stack_trace.split("\nCaused by: ", 2)[:2]
+        classes = [match[0] for match in map(_JAVA_CLASS.match, sections) if match]
         # Spring does not record the queue, so it is known only for the default exchange.
         queue = key if headers[_SPRING] == "" else ""
         return Failure(
