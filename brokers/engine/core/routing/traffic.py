@@ -125,11 +125,13 @@ class PublishTraffic:
         self._publishers: dict[Connection | ClosedConnections, _Flows] = {}
         self._weight = 0
         self._overflow_age_s = FLOW_IDLE_TIMEOUT_S
+        self._untracked: set[Connection] = set()
+        """The connections whose cached routes may count in flows that were not recorded."""
 
     @property
     def is_incomplete(self) -> bool:
         """True if a limit has recently prevented the recording of a flow."""
-        return self._overflow_age_s < FLOW_IDLE_TIMEOUT_S
+        return self._overflow_age_s < FLOW_IDLE_TIMEOUT_S or bool(self._untracked)
 
     def counters(self, vhost: VHost, exchange: str) -> ExchangeCounters:
         """Return the counters of an exchange, creating them at its first message."""
@@ -164,6 +166,8 @@ class PublishTraffic:
             weight = flow.weight
             if flows.weight + weight > MAX_PUBLISHER_WEIGHT or self._weight + weight > MAX_NODE_WEIGHT:
                 self._overflow_age_s = 0.0
+                if not isinstance(publisher, ClosedConnections):
+                    self._untracked.add(publisher)
                 return flow
             self._publishers[publisher] = flows
             flows[exchange, queues] = flow
@@ -181,6 +185,7 @@ class PublishTraffic:
 
     def on_connection_closed(self, connection: Connection) -> None:
         """Add the flows of a connection to those of the user's other closed connections from the same host."""
+        self._untracked.discard(connection)
         flows = self._publishers.pop(connection, None)
         if flows is None:
             return
@@ -215,6 +220,10 @@ class PublishTraffic:
         for publisher in self.publishers():
             if (flows := self._publishers.get(publisher)) is not None:
                 self._sample_flows(state, publisher, flows, seconds)
+            yield
+        # Idle flows have expired since the last overflow, so there may be room for the missing ones.
+        while self._untracked and self._overflow_age_s >= FLOW_IDLE_TIMEOUT_S:
+            self._untracked.pop().routes.clear()
             yield
 
     def _sample_flows(

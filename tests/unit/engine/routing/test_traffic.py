@@ -102,3 +102,16 @@ def test_flows_are_bounded_and_deleted_exchanges_leave_nothing(
     assert (node.traffic.exchange_keys(), node.traffic.publishers()) == ([], [])
     node.drop(clients[0])
     assert len(node.traffic.flows_of(clients[0])) == 1
+
+
+def test_an_untracked_publisher_resolves_its_routes_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_NODE_WEIGHT", limits.FLOW_WEIGHT)
+    node, first, second = Node(), connect(1), connect(2)
+    node.drop(first)
+    node.drop(second)
+    node.sample()
+    assert (node.traffic.is_incomplete, len(second.routes)) == (True, 1)
+    node.sample(limits.FLOW_IDLE_TIMEOUT_S)
+    assert (node.traffic.is_incomplete, len(second.routes)) == (False, 0)
+    node.drop(second)
+    assert node.traffic.publishers() == [second]
