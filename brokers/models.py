@@ -132,9 +132,14 @@ class Cluster(models.Model):
         return DeletedQueue.objects.filter(archive__cluster=self)
 
     def complete_backups(self) -> models.QuerySet[Backup]:
-        """Return finished backups, except partial ones and the demo's, which must not make data look protected."""
-        return self.backups.filter(completed__isnull=False, partial=False).exclude(
-            name__in=Demo.objects.values("backup_name")
+        """Return the finished backups that protect data.
+
+        Partial ones, the demo's, and the by-products of restoring a queue must not silence the backup alerts.
+        """
+        return (
+            self.backups.filter(completed__isnull=False, partial=False)
+            .exclude(name__in=Demo.objects.values("backup_name"))
+            .exclude(operation__kind="restore-queue")
         )
 
     def queues(self) -> list[Queue]:

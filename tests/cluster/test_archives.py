@@ -25,6 +25,7 @@ from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.archive.writer import Archiver, ArchiveStatus
 from brokers.backups.keys import Keys
 from brokers.backups.operations.backup import Recovery
+from brokers.backups.operations.restore_queue import RestoreQueue
 from brokers.backups.reader import BackupReader as Reader
 from brokers.backups.store import Store
 from brokers.management.common import run_operation
@@ -32,8 +33,10 @@ from brokers.models import Archive, Backup, Operation
 from brokers.models import Cluster as Row
 from brokers.operations import runner
 from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from tests.archives import archive_and_delete
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
+from tests.operations import run_to_success
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.django_db
@@ -305,3 +308,16 @@ def test_long_queue_is_archived_from_a_base_and_restored_under_a_prefix(
     assert bodies(backup, "long") == numbers[150:]
     call_command("restore", backup.name, "--prefix", "again.", "--no-definitions")
     assert get_and_ack(cluster, "again.long", 150) == numbers[150:]
+
+
+def test_restoring_a_deleted_queue_resumes_after_every_step(make_cluster: Any, settings: Any) -> None:
+    cluster = make_cluster(1).start()
+    settings.MQ_HOME, settings.MQ_BACKUPS = cluster.config.home, str(cluster.config.home / "backups")
+    local, bodies = Row.objects.get(slug="local"), [b"%d" % number for number in range(5)]
+    publish(cluster, "orders", bodies)
+    archive_and_delete(local, ("/", "orders"))
+    operation = runner.plan_and_confirm(RestoreQueue(), local, {"vhost": "/", "name": "orders"})
+    run_to_success(operation, seconds=0)
+    with channel_on(cluster, "node1") as channel:
+        assert [channel.basic_get("orders", auto_ack=True)[2] for _ in range(6)] == [*bodies, None]
+    assert (local.backups.count(), local.complete_backups().count()) == (1, 0)
