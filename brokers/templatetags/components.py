@@ -87,7 +87,7 @@ def submit_in_place(context: template.Context, url: str = "") -> SafeString:
     """Return the attributes of a page form whose input, even secrets, survives errors and sign-in prompts."""
     return format_html(
         'hx-post="{}" hx-target="#main" hx-select="#main &gt; *" hx-select-oob="#toasts" '
-        'hx-swap="innerHTML show:window:top" hx-disinherit="*"',
+        'hx-swap="innerHTML show:window:top" hx-sync="this:drop" hx-disinherit="*"',
         url or context["request"].get_full_path(),
     )
 

@@ -60,10 +60,11 @@
 
   document.addEventListener("htmx:beforeRequest", ({ detail }) => (detail.requestConfig.signInCount = signInCount));
   document.addEventListener("htmx:beforeSwap", ({ detail }) => {
-    const { elt, target, requestConfig } = detail;
+    const { elt, target, requestConfig, xhr } = detail;
     if (target !== signInDialog || signInDialog.contains(elt)) return;
     detail.shouldSwap = false;
     if (requestConfig.signInCount < signInCount) return retryRequest(elt, requestConfig);
+    requestConfig.needsPassword = xhr.status === 409; // An expired session has the status 401.
     rejectedRequests.set(elt, requestConfig);
     detail.shouldSwap = !signInDialog.open; // Several requests may be rejected. Keep what the user has typed.
   });
@@ -84,7 +85,8 @@
   signInDialog.addEventListener("submit", ({ target: form }) => {
     if (form.id !== "reauthentication") return;
     rejectedRequests.forEach((config, source) => {
-      config.formData.set("proof_password", form.elements.proof_password.value);
+      // Polling requests can be waiting too. A GET would put the password in the URL, and so in access logs.
+      if (config.needsPassword) config.formData.set("proof_password", form.elements.proof_password.value);
       retryRequest(source, config);
     });
   });

@@ -30,6 +30,7 @@ EXPIRE_AUTHENTICATION_SCRIPT: Final = (
     "session[AUTHENTICATED_AT_KEY] = 0\n"
     "session.save()"
 )
+SIGN_IN_HEADERS: Final = {"HX-Retarget": "#sign-in"}
 
 
 def expire_authentication(console: Console, page: Page) -> None:
@@ -105,7 +106,14 @@ def test_alert_to_a_webhook_without_losing_input(console: Console, page: Page) -
             page.get_by_role("button", name="Save and send test").click()
             reauthenticate(page, "wrong")
             expect(page.locator("#sign-in")).to_contain_text("The password is incorrect")
-            reauthenticate(page)
+            # A poll that finds the session expired waits for the same prompt, but must not get the password.
+            page.route(
+                "**/healthz", lambda route: route.fulfill(status=401, headers=SIGN_IN_HEADERS), times=1
+            )
+            page.evaluate("htmx.ajax('get', '/healthz', {source: '#strings', target: '#strings'})")
+            with page.expect_request("**/healthz*") as poll:
+                reauthenticate(page)
+            assert "password" not in poll.value.url
             expect(page.locator("main")).to_contain_text("Unknown time zone")
             expect(page.get_by_label("URL")).to_have_value(hook.url)
             expect(page.get_by_label("Signing secret")).to_have_value(secret)
