@@ -37,7 +37,7 @@ from tests.archives import archive_and_delete
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_to_success
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.django_db
 
@@ -316,7 +316,14 @@ def test_restoring_a_deleted_queue_resumes_after_every_step(make_cluster: Any, s
     local, bodies = Row.objects.get(slug="local"), [b"%d" % number for number in range(5)]
     publish(cluster, "orders", bodies)
     archive_and_delete(local, ("/", "orders"))
-    operation = runner.plan_and_confirm(RestoreQueue(), local, {"vhost": "/", "name": "orders"})
+    kind, params = RestoreQueue(), {"vhost": "/", "name": "orders"}
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare("orders", exclusive=True)
+        until(local.queues, "the new queue is listed")
+        assert "exclusive or in-memory" in kind.plan(local, local.adapter(), kind.load(params)).refusal
+        channel.queue_delete("orders")
+    until(lambda: not local.queues(), "the new queue is gone")
+    operation = runner.plan_and_confirm(kind, local, params)
     run_to_success(operation, seconds=0)
     with channel_on(cluster, "node1") as channel:
         assert [channel.basic_get("orders", auto_ack=True)[2] for _ in range(6)] == [*bodies, None]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from struct import error as StructError
 
 from brokers.adapters.entries import KIND_DATA, KIND_NOOP, MOVE, PUBLISH_KINDS, Entry, QueueState
@@ -94,9 +95,10 @@ class ArchiveReader:
                 _("archive %s is not complete yet: it has no restorable point in time") % self.name
             )
         if not head.earliest <= timestamp <= head.moment:
+            start, end = (datetime.fromtimestamp(at, UTC) for at in (head.earliest, head.moment))
             raise BackupError(
-                f"archive {self.name} covers {head.earliest:.3f} to {head.moment:.3f} (seconds since the "
-                f"epoch), but {timestamp:.3f} was requested"
+                f"archive {self.name} covers {start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S} UTC "
+                f"(Unix time {head.earliest:.3f} to {head.moment:.3f}), but {timestamp:.3f} was requested"
             )
         segment = self._segment_at(timestamp)
         tracks = read_carried_tracks(self._store, self._keys, segment)

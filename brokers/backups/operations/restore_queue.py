@@ -84,6 +84,13 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
     ) -> Plan[RestoreQueueParameters]:
         params = _with_archive(row, params)
+        existing = {queue.key: queue for queue in cluster.snapshot().queues}
+        successor = existing.get((params.vhost, params.name))
+        if successor is not None and not successor.replicated:
+            raise PreconditionFailed(
+                _("%s now exists as an exclusive or in-memory queue. Delete that queue first.")
+                % self.target(params)
+            )
         source = _ArchivedQueue(params)
         point, recovered = source.point, source.replay()
         params = params.replace(at=point.moment, backup=recovered_backup_name(row, point))
@@ -111,7 +118,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
                 "Messages that were published after the point in time are not restored. Those settled after it are."
             ),
             *recovery_warnings(row, source.archive, own_point, is_whole_cluster=False),
-            *target_warnings([source.saved], NO_RENAMING, {q.key: q for q in cluster.snapshot().queues}),
+            *target_warnings([source.saved], NO_RENAMING, existing),
         )
         return Plan(lines, warnings, {"at": point.moment}, params)
 

@@ -207,3 +207,17 @@ def test_limited_admin_cannot_use_the_django_admin(
 ) -> None:
     RoleLimit.objects.create(role=Group.objects.get(name="admin"), queues="shop-*")
     assert login_as("admin").get("/admin/", follow=True).status_code == 403
+
+
+@pytest.mark.parametrize("limit", [{"queues": "shop-*"}, {"vhosts": "/", "queues": "*"}])
+def test_tails_and_logs_stay_within_the_scope(limited_user: User, limit: dict[str, str]) -> None:
+    RoleLimit.objects.update(**limit)
+    resolve_live_page(f"/clusters/local/queues/~2F/{OWN_QUEUE}/tail/", limited_user)
+    for path in (
+        f"queues/other/{OTHER_QUEUE}/tail/",
+        f"queues/other/{OTHER_QUEUE}/publishers/",
+        f"topology/exchanges/of/~2F/{OWN_QUEUE}/tail/",  # an exchange with the name of a permitted queue
+        "nodes/node1/log/",
+    ):
+        with pytest.raises(PermissionDenied):
+            resolve_live_page(f"/clusters/local/{path}", limited_user)
