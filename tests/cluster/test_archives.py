@@ -27,6 +27,7 @@ from brokers.backups.archive.writer import Archiver, ArchiveStatus
 from brokers.backups.keys import Keys
 from brokers.backups.operations.backup import Recovery
 from brokers.backups.operations.restore import Restore
+from brokers.backups.operations.restore_queue import RestoreQueue
 from brokers.backups.reader import BackupReader as Reader
 from brokers.backups.store import Store
 from brokers.management.common import run_operation
@@ -34,10 +35,11 @@ from brokers.models import Archive, Backup, Operation
 from brokers.models import Cluster as Row
 from brokers.operations import runner
 from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from tests.archives import archive_and_delete
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_to_success
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.django_db
 
@@ -327,3 +329,23 @@ def test_pauses_survive_the_restore_of_selected_queues(
         gate = cluster.control.call("queue_at_leader", {"vhost": "/", "name": f"{prefix}held"})["gate"]
         assert (gate["paused"], gate["paused_by"]) == ("operator", "ana")
         assert get_and_ack(cluster, f"{prefix}released", 1) == [b"b"]
+
+
+def test_restoring_a_deleted_queue_resumes_after_every_step(make_cluster: Any, settings: Any) -> None:
+    cluster = make_cluster(1).start()
+    settings.MQ_HOME, settings.MQ_BACKUPS = cluster.config.home, str(cluster.config.home / "backups")
+    local, bodies = Row.objects.get(slug="local"), [b"%d" % number for number in range(5)]
+    publish(cluster, "orders", bodies)
+    archive_and_delete(local, ("/", "orders"))
+    kind, params = RestoreQueue(), {"vhost": "/", "name": "orders"}
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare("orders", exclusive=True)
+        until(local.queues, "the new queue is listed")
+        assert "exclusive or in-memory" in kind.plan(local, local.adapter(), kind.load(params)).refusal
+        channel.queue_delete("orders")
+    until(lambda: not local.queues(), "the new queue is gone")
+    operation = runner.plan_and_confirm(kind, local, params)
+    run_to_success(operation, seconds=0)
+    with channel_on(cluster, "node1") as channel:
+        assert [channel.basic_get("orders", auto_ack=True)[2] for _ in range(6)] == [*bodies, None]
+    assert (local.backups.count(), local.complete_backups().count()) == (1, 0)
