@@ -192,6 +192,7 @@ class DeadLetterMessagesView(QueueView):
     """A page of dead letters, optionally filtered to the group of messages with one cause."""
 
     template = "dead_letters/messages.html"
+    section = "dead-letters"
 
     @property
     def base_context(self) -> dict[str, Any]:
@@ -224,6 +225,7 @@ class DeadLetterMessageView(QueueView):
     """Show one dead letter. With ``download``, return its body as a file."""
 
     template = "dead_letters/message.html"
+    section = "dead-letters"
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
         position, is_download = int(self.names["position"]), "download" in request.GET

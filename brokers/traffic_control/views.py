@@ -39,6 +39,13 @@ class ResumeView(BulkQueueOperationView):
     inputs = ("delivery_rate", "keep_breaker")
     has_live_preview = True
 
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        queues = get_state(self.cluster).queues
+        has_open_breaker = any(
+            queue.is_breaker_open for key in self.selected_queues(form) if (queue := queues.get(key))
+        )
+        return {**super().extra_context(form), "has_open_breaker": has_open_breaker}
+
 
 class MessageGroupsView(QueueView):
     """The blocked and the largest message groups. It is not live, because counting them loads the leader."""

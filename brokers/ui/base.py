@@ -150,6 +150,8 @@ class QueueView(ClusterView):
     obeys_limits = True
     reads_messages = True
     template: ClassVar[str]
+    section: ClassVar[str] = "queues"
+    """The sidebar section to highlight."""
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -175,6 +177,7 @@ class QueueView(ClusterView):
         return {
             "cluster": self.cluster,
             **self.names,
+            "active_section": self.section,
             "title": queue_name(*self.key),
             "search": search,
             "search_gaps": (),

@@ -69,6 +69,9 @@ def test_find_the_publishers_of_a_queue(console: Console, page: Page, channel: B
     with at_most_clicks(page, 1):
         page.get_by_role("link", name="Publishers").click()
         expect(page.get_by_role("row", name="checkout")).to_contain_text("sales", timeout=TIMEOUT_MS)
+    for _ in range(6):
+        channel.basic_publish("sales", "paid", b"")
+    expect(page.locator("#publishers").get_by_role("cell", name="7", exact=True)).to_be_visible()
 
 
 def test_bind_and_unbind_a_queue(console: Console, page: Page, channel: BlockingChannel) -> None:

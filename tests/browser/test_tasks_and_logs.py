@@ -26,6 +26,7 @@ def test_find_the_failing_task_and_its_trace(console: Console, page: Page) -> No
         expect(groups.locator("td.num")).to_have_text(["3", "1"])
         rows = page.locator("#dead-letter-messages tbody tr")
         expect(rows).to_contain_text(["retry 2", "[4712]", "[4713]", "shop.mail"])
+        expect(page.locator(".bulk.below")).to_be_hidden()  # A viewer has no bulk actions.
         page.get_by_role("searchbox", name="Search messages").fill("task=shop.v2.charge customer=c-42")
         page.keyboard.press("Enter")
         expect(rows).to_have_count(1)

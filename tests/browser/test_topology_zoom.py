@@ -10,6 +10,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 from playwright.sync_api import FloatRect, Locator, Page, expect
 
+from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.cluster.clients import channel_on
 
@@ -86,11 +87,12 @@ def test_mouse_zooms_and_pans_and_the_view_survives_updates(
         (panned["x"], panned["width"]), abs=1
     )
 
-    page.get_by_role("button", name="Fit to window").click()
-    assert box_of(vertex)["width"] == pytest.approx(fitted["width"], abs=1)
-    page.get_by_role("button", name="Zoom in").click()
-    vertex.click()
-    page.wait_for_url("**around=*")
+    with at_most_clicks(page, 3):
+        page.get_by_role("button", name="Fit to window").click()
+        assert box_of(vertex)["width"] == pytest.approx(fitted["width"], abs=1)
+        page.get_by_role("button", name="Zoom in").click()
+        vertex.click()
+        page.wait_for_url("**around=*")
 
 
 @pytest.mark.usefixtures("channel")

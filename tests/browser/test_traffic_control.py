@@ -86,6 +86,24 @@ def test_pause_matching_queues_and_resume_them_from_the_overview(
     assert all(is_delivering(channel, name) for name in QUEUES)
 
 
+@pytest.mark.usefixtures("channel")
+def test_limit_the_rate_and_add_a_breaker_with_a_policy(console: Console, page: Page) -> None:
+    with at_most_clicks(page, 3):
+        page.locator("[name=q]").first.press_sequentially("rate limit")
+        page.get_by_role("link", name="Add a policy").click()
+        page.locator("main [name=name]").fill("gated")
+        page.get_by_label("Pattern").fill("^gated-1$")
+        page.get_by_label("Definition").fill("delivery-rate: 50\nbreaker-threshold: 50")
+        expect(page.locator("#plan")).to_contain_text("gated-1")
+        page.locator("form.operation-form .primary").click()
+        page.wait_for_url("**/policies/")
+    try:
+        page.goto(f"{console.url}/clusters/local/queues/~2F/gated-1/")
+        expect(page.locator("#queue-state")).to_contain_text("max 50/s")
+    finally:
+        console.cluster.control.call("delete_policy", {"vhost": "/", "name": "gated"})
+
+
 def test_reset_an_open_breaker(console: Console, page: Page, channel: BlockingChannel) -> None:
     while (method := channel.basic_get("gated-1")[0]) is not None:
         channel.basic_reject(method.delivery_tag, requeue=False)

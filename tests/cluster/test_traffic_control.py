@@ -23,13 +23,19 @@ def call(cluster: Cluster, method: str, name: str, **params: object) -> Any:
     return Queue.from_row(cluster.control.call(method, {"vhost": "/", "name": name, **params})).gate
 
 
-def test_example_in_the_guide(cluster: Cluster) -> None:
+def run_example(cluster: Cluster, index: int) -> str:
     guide = (PROJECT_ROOT / "docs" / "traffic-control.md").read_text(encoding="utf-8")
-    example = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
+    example = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[index]
     command = [sys.executable, "-c", example.replace("5672", str(cluster.node("node1").amqp))]
-    output = subprocess.run(
-        command, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
-    ).stdout
+    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True).stdout
+
+
+def test_pause_example_in_the_guide(cluster: Cluster) -> None:
+    assert run_example(cluster, 1) == "1 ready, received None\n"
+
+
+def test_breaker_example_in_the_guide(cluster: Cluster) -> None:
+    output = run_example(cluster, 0)
     assert 10 <= int(output.split()[0]) < 20, output
     gate = call(cluster, "queue_at_leader", "invoices")
     assert (gate.breaker, gate.breaker_trips, gate.rate) == ("closed", 1, 50)

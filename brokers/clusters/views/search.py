@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain, islice
 from time import monotonic
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -43,7 +44,7 @@ MAX_HITS_PER_GROUP: Final = 6
 """Max results of each type (queues, nodes, ...). The full list of each type is on its own page."""
 MAX_QUERY_LENGTH: Final = 200
 MIN_ACTION_TERM_LENGTH: Final = 4
-"""Shorter terms are part of too many words to name an action on a queue."""
+"""Shorter terms are part of too many words to name an action, unless they are its whole title."""
 MAX_EVENTS_SCANNED: Final = 200
 """The number of recent events that are searched for deleted queues."""
 
@@ -78,12 +79,21 @@ class SearchView(ClusterView):
     def _groups(self, terms: list[str]) -> Iterator[tuple[str, list[Hit]]]:
         state = get_state(self.cluster)
         yield _("Go to"), self._sections(terms)
-        yield _("Actions"), [*self._actions(terms), *self._queue_actions(state, terms)][:MAX_HITS_PER_GROUP]
         yield _("Queues"), self._queues(state, terms)
+        action_hits = chain(
+            self._actions(terms),
+            self._node_actions(state, terms),
+            self._queue_actions(state, terms),
+            self._exchange_actions(state, terms),
+        )
+        yield _("Actions"), list(islice(action_hits, MAX_HITS_PER_GROUP))
         if self.cluster.scope.is_whole_cluster:
             yield _("Events"), self._deleted_queues(state, terms)
             yield _("Nodes"), self._nodes(state, terms)
-            yield _("Exchanges"), self._exchanges(terms) if state.connection_error is None else []
+            yield (
+                _("Exchanges"),
+                [self._exchange(exchange) for exchange in self._matching_exchanges(state, terms)],
+            )
         if self.request.user.has_perm("brokers.view_operation"):
             yield _("Operations"), self._operations(terms)
         yield _("Messages"), self._messages()
@@ -108,15 +118,27 @@ class SearchView(ClusterView):
                 yield Hit(action.title, url, icon="operations")
 
     def _queue_actions(self, state: State, terms: list[str]) -> Iterator[Hit]:
-        """Yield the actions that some terms name, for the queues that the other terms name ("purge orders")."""
-        for action in actions.QUEUE_ACTIONS:
-            others = [term for term in terms if not _matches([term], action.texts)]
-            if all(len(term) < MIN_ACTION_TERM_LENGTH or term in others for term in terms):
-                continue
-            keys = sorted(key for key in state.queues.copy() if _matches(others, key))
+        for action, name_terms in _named_actions(actions.QUEUE_ACTIONS, terms):
+            queues = state.queues.copy().values()
+            keys = sorted(
+                queue.key for queue in queues if action.applies_to(queue) and _matches(name_terms, queue.key)
+            )
             for key in keys[:MAX_HITS_PER_GROUP]:
                 if url := action.url(self.cluster, *key):
                     yield Hit(action.title, url, queue_name(*key), "queues")
+
+    def _exchange_actions(self, state: State, terms: list[str]) -> Iterator[Hit]:
+        for action, name_terms in _named_actions(actions.EXCHANGE_ACTIONS, terms):
+            for exchange in self._matching_exchanges(state, name_terms):
+                key = exchange.vhost, exchange.name
+                if exchange.name and (url := action.url(self.cluster, *key)):
+                    yield Hit(action.title, url, queue_name(*key), "topology")
+
+    def _node_actions(self, state: State, terms: list[str]) -> Iterator[Hit]:
+        for action, name_terms in _named_actions(actions.NODE_ACTIONS, terms):
+            for name in sorted(node.name for node in state.nodes.copy().values()):
+                if _matches(name_terms, [name]) and (url := action.url(self.cluster, name)):
+                    yield Hit(action.title, url, name, "nodes")
 
     def _messages(self) -> list[Hit]:
         if (
@@ -176,31 +198,24 @@ class SearchView(ClusterView):
             if _matches(terms, (node.name, node.amqp))
         ][:MAX_HITS_PER_GROUP]
 
-    def _exchanges(self, terms: list[str]) -> list[Hit]:
+    def _matching_exchanges(self, state: State, terms: list[str]) -> Sequence[Exchange]:
+        if state.connection_error is not None or not self.cluster.scope.is_whole_cluster:
+            return []
+        query = Query(search=" ".join(terms), count=MAX_HITS_PER_GROUP)
         try:
-            exchanges = (
-                self.cluster.adapter()
-                .topology()
-                .exchanges(Query(search=" ".join(terms), count=MAX_HITS_PER_GROUP))
-                .rows
-            )
+            return self.cluster.adapter().topology().exchanges(query).rows
         except ClusterError as error:
             # Return the other results. The page already reports an unreachable cluster.
             logger.debug("Cannot search exchanges: %r", error)
             return []
-        return [self._exchange(exchange) for exchange in exchanges]
 
     def _exchange(self, exchange: Exchange) -> Hit:
-        if not exchange.name:  # the default exchange has no page
-            return Hit(
-                _("(default)"), reverse("exchanges", args=(self.cluster.slug,)), exchange.type, "topology"
-            )
-        name = exchange.name if exchange.vhost == "/" else f"{exchange.vhost}: {exchange.name}"
+        if exchange.name:
+            url = reverse("exchange", args=(self.cluster.slug, exchange.vhost, exchange.name))
+        else:
+            url = reverse("default-exchange", args=(self.cluster.slug, exchange.vhost))
         return Hit(
-            name,
-            reverse("exchange", args=(self.cluster.slug, exchange.vhost, exchange.name)),
-            exchange.type,
-            "topology",
+            queue_name(exchange.vhost, exchange.name or _("(default)")), url, exchange.type, "topology"
         )
 
     def _operations(self, terms: list[str]) -> list[Hit]:
@@ -218,6 +233,17 @@ class SearchView(ClusterView):
             )
             for operation in operations[:MAX_HITS_PER_GROUP]
         ]
+
+
+def _named_actions(
+    candidates: Iterable[actions.Action], terms: list[str]
+) -> Iterator[tuple[actions.Action, list[str]]]:
+    """Yield each action that some terms name, with the other terms, which name its object ("purge orders")."""
+    for action in candidates:
+        action_terms = [term for term in terms if _matches([term], action.texts)]
+        title = str(action.title).casefold()
+        if any(len(term) >= MIN_ACTION_TERM_LENGTH or term == title for term in action_terms):
+            yield action, [term for term in terms if term not in action_terms]
 
 
 def _matches(terms: Iterable[str], texts: Iterable[str]) -> bool:

@@ -87,7 +87,7 @@ class QueueTailPage(TailPage):
     section = "queues"
     supports_queue_scope = True
     required_capability = "tail_queue"
-    partials = (*TailPage.partials, "queues/detail/_state.html")
+    partials = (*TailPage.partials, "queues/detail/_state.html", "traffic_control/_restrictions.html")
 
     def context(self, state: State) -> dict[str, Any]:
         queue = state.queues.get((self.names["vhost"], self.names["name"]))

@@ -374,6 +374,7 @@ class PublishersPage(BaseQueuePage, PollingPage):
             publishers = Publishers(caveat=caveat)
         return {
             **super().context(state),
+            "is_loaded": result["is_loaded"],
             "publishers": publishers,
             "publishers_error": result["error_message"],
         }

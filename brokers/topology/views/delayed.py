@@ -32,6 +32,7 @@ class DelayedView(QueueView):
 
     obeys_limits = False
     template = "topology/delayed/messages.html"
+    section = "topology"
 
     def get(self, request: HttpRequest, **kwargs: Any) -> HttpResponseBase:
         name, position, adapter = self.key[1], kwargs.get("position"), self.cluster.adapter()

@@ -175,7 +175,6 @@ class ExchangesPage(ListingPage):
         (
             sortable_column("name", gettext_lazy("Exchange")),
             sortable_column("type", gettext_lazy("Type")),
-            Column("features", gettext_lazy("Features")),
             sortable_column("publish_rate", gettext_lazy("Rate in"), numeric=True),
             sortable_column("publish_out_rate", gettext_lazy("Rate out"), numeric=True),
             sortable_column("dropped", gettext_lazy("Dropped"), numeric=True),
@@ -223,9 +222,13 @@ class ExchangePage(GraphPage):
         name = self.names["name"]
         result = self.query_cluster(("exchange", self.vhost, name), self._fetch_exchange)
         details = result["query_result"]
+        graph = self.graph_context(state, ("exchange", name))
+        traffic = traffic_context(self, self.vhost, name)
         return {
-            **self.graph_context(state, ("exchange", name)),
-            **traffic_context(self, self.vhost, name),
+            **graph,
+            **traffic,
+            # An update with a missing result would empty a section that the HTTP response has filled.
+            "is_loaded": all(context["is_loaded"] for context in (result, graph, traffic)),
             "can_publish": "publish" not in self.cluster.adapter().unsupported_capabilities,
             "title": name,
             "exchange": details and details[0],

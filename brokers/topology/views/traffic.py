@@ -20,7 +20,12 @@ def traffic_context(page: PollingPage, vhost: str, name: str) -> dict[str, Any]:
         ),
     )
     traffic, publishers = result["query_result"] or (None, None)
-    return {"traffic": traffic, "publishers": publishers, "publishers_error": result["error_message"]}
+    return {
+        "is_loaded": result["is_loaded"],
+        "traffic": traffic,
+        "publishers": publishers,
+        "publishers_error": result["error_message"],
+    }
 
 
 class DefaultExchangePage(PollingPage):

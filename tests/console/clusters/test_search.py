@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from django.test import Client
 
+from brokers.adapters.types import DeliveryGate
 from brokers.models import Cluster
 from brokers.ui.actions import ACTIONS
 from tests.console.fakes.cluster import FakeCluster, queue
@@ -38,6 +40,34 @@ def test_pages_and_actions_are_found(row: Cluster, login_as: Callable[[str], Cli
     ):
         results = admin.get("/clusters/local/search/", {"q": text}, headers={"HX-Request": "true"})
         assert f'href="/clusters/local/{path}' in results.content.decode(), text
+
+
+@pytest.mark.parametrize(
+    ("text", "path", "is_found"),
+    [
+        ("pause hello", "queues/~2F/hello/pause/", True),
+        ("pause events", "queues/~2F/events/pause/", False),
+        ("resume", "queues/~2F/held/resume/", True),
+        ("resume", "queues/~2F/hello/resume/", False),
+        ("tail hello", "queues/~2F/hello/tail/", True),
+        ("tail amq.topic", "topology/exchanges/of/~2F/amq.topic/tail/", True),
+        ("publish amq.topic", "topology/exchanges/of/~2F/amq.topic/publish/", True),
+        ("groups", "queues/~2F/held/groups/", True),
+        ("groups", "queues/~2F/hello/groups/", False),
+        ("bind hello", "queues/~2F/hello/bind/", True),
+        ("log node2", "nodes/node2/log/", True),
+        ("log node2", "nodes/node1/log/", False),
+    ],
+)
+def test_actions_are_found_for_the_objects_that_support_them(
+    row: Cluster, fake: FakeCluster, operator: Client, text: str, path: str, is_found: bool
+) -> None:
+    fake.put(
+        queue("held", gate=DeliveryGate(paused="operator"), group_header="account"),
+        queue("events", type="stream"),
+    )
+    results = operator.get("/clusters/local/search/", {"q": text}, headers={"HX-Request": "true"})
+    assert (f'href="/clusters/local/{path}"' in results.content.decode()) == is_found
 
 
 def test_actions_that_the_user_may_not_use_are_not_found(row: Cluster, viewer: Client) -> None:

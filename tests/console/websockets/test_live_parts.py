@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import pytest
+from django.http import Http404
 from django.utils import timezone
 
 from brokers.adapters.types import ClusterUpdate
@@ -17,6 +18,7 @@ from brokers.ui.base import resolve_live_page
 from mqconsole.accounts.models import User
 from tests.console.alert_factories import create_node_down_alert
 from tests.console.fakes.cluster import node, queue
+from tests.url_patterns import path_of, patterns
 
 PAGES = (
     "",
@@ -69,6 +71,19 @@ def test_lazy_rendering_matches_full_rendering(
         now[0] += rng.choice((0.1, 3.0))
         delta = merge(_apply_random_change(state, row, rng) for _ in range(rng.randrange(1, 4)))
         assert changes(lazy, delta) == changes(eager, delta)
+
+
+def test_every_live_page_renders_its_updates(row: Cluster, create_user: Callable[[str], User]) -> None:
+    admin, values = create_user("admin"), {**NAMES, "cluster": "local", "node": "node1"}
+    rendered = set()
+    for pattern, names in patterns():
+        try:
+            page = resolve_live_page(path_of(pattern, names, values), admin)
+        except Http404:
+            continue
+        assert Renderer(page).render_all()
+        rendered.add(pattern.name)
+    assert {"queue-publishers", "default-exchange", "node-log", "queue-tail"} <= rendered
 
 
 def _apply_random_change(state: State, row: Cluster, rng: random.Random) -> Delta:
