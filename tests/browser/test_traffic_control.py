@@ -88,14 +88,14 @@ def test_pause_matching_queues_and_resume_them_from_the_overview(
 
 @pytest.mark.usefixtures("channel")
 def test_limit_the_rate_and_add_a_breaker_with_a_policy(console: Console, page: Page) -> None:
-    with at_most_clicks(page, 3):
+    with at_most_clicks(page, 2):
         page.locator("[name=q]").first.press_sequentially("rate limit")
         page.get_by_role("link", name="Add a policy").click()
         page.locator("main [name=name]").fill("gated")
         page.get_by_label("Pattern").fill("^gated-1$")
         page.get_by_label("Definition").fill("delivery-rate: 50\nbreaker-threshold: 50")
         expect(page.locator("#plan")).to_contain_text("gated-1")
-        page.locator("form.operation-form .primary").click()
+        page.get_by_role("button", name="Set policy").click()
         page.wait_for_url("**/policies/")
     try:
         page.goto(f"{console.url}/clusters/local/queues/~2F/gated-1/")
