@@ -12,6 +12,7 @@ A node has thousands of groups that share one log on disk, so this implementatio
 - No call blocks on the disk. A message that depends on persistent state is held until that state is durable
   (``NodeContext.send_durable``). A leader replicates entries while it writes them (thesis 10.2.1), and counts
   itself toward the quorum only once they are durable.
+- Under load, a follower that the quorum does not need gets its entries once per tick (``broadcast_append``).
 - A member whose disk has lost data neither votes nor campaigns until a leader has repaired its log.
 """
 
@@ -51,7 +52,10 @@ MAX_TIE_BREAK_ROUNDS = 3
 """For this many rounds, competing pre-candidates yield to the better one. After that, any of them may proceed."""
 CONFIG_SCAN_BYTES = 4 << 20
 """Read size when scanning the log for configuration entries."""
+MAX_DEFERRED_ENTRY_BYTES = 16 << 10
+"""A larger entry is sent to all followers at once, because batching would save little."""
 
+_PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
 _FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
 
 
@@ -200,6 +204,7 @@ class Group:
         peer.led_by_us.discard(self.id)
         peer.commit_updates.pop(self.id, None)
         peer.blocked_groups.pop(self.id, None)
+        peer.deferred_groups.pop(self.id, None)
         self.progress[node].reset_inflight()
         self.context.awaiting_response.pop((self.id, node), None)
 
@@ -334,6 +339,10 @@ class Group:
         )
         term = message.term if granted else self.term
         context.send_durable(self, node, PreVoteResponse(self.id, term, granted))
+        is_behind = (message.last_term, message.last_index) < (self.log.last_term, self.log.last)
+        if is_behind and self.role is Role.FOLLOWER and not self.leader and not self.campaign_attempts:
+            # The sender cannot win, as is usual for a spare follower. Waiting would only prolong the outage.
+            self.campaign()
 
     def _yields_to(self, node: int, message: PreVote) -> bool:
         """Break a tie between pre-candidates: the more up-to-date log wins, then the higher node ID."""
@@ -459,9 +468,40 @@ class Group:
         return entry.index
 
     def broadcast_append(self) -> None:
-        """Send every follower the entries that flow control allows."""
+        """Send every follower the entries that flow control allows, now or on the next tick.
+
+        A small append costs a follower as much CPU time and as many syncs as a batch of them. A *spare* follower,
+        without which the group has a quorum, therefore gets at most one append per tick. This affects only when
+        entries are sent, so safety does not depend on it. If a spare follower turns out to be faster than the
+        others, it takes their place (see ``on_append_response``).
+        """
         for progress in self.progress.values():
-            self.replicate_to(progress)
+            if progress.caught_up_in_tick == self.context.tick_count and self._can_defer(progress):
+                progress.peer.deferred_groups[self.id] = None
+            else:
+                self.replicate_to(progress)
+
+    def _can_defer(self, progress: Progress) -> bool:
+        settings = self.context.settings
+        if not 0 <= self.log.last - progress.next_index < settings.max_deferred_entries:
+            return False
+        if progress.peer.has_overtaken or self.transferee or self.id in settings.eager_groups:
+            return False
+        for entry in self.unwritten_entries:
+            if len(entry.payload) > MAX_DEFERRED_ENTRY_BYTES:
+                return False
+        return progress.state is _REPLICATE and self._is_spare(progress)
+
+    def _is_spare(self, progress: Progress) -> bool:
+        """Return whether this node and the healthy followers with higher ranks form a quorum."""
+        voters, rank = self.membership.voters, progress.peer.rank
+        count = int(self.context.me in voters)
+        for other in self.progress.values():
+            peer = other.peer
+            count += (
+                peer.rank > rank and peer.reachable and other.state is _REPLICATE and other.node in voters
+            )
+        return 2 * count > len(voters)
 
     def replicate_to(self, progress: Progress, has_priority: bool = False) -> None:
         """Send entries or snapshot chunks to one follower, and notify it of the commit index.
@@ -469,39 +509,50 @@ class Group:
         With ``has_priority``, the group has reached the front of the peer's send queue, and may send one
         message even though other groups are waiting.
         """
-        context = self.context
-        node, peer = progress.node, progress.peer
-        if not peer.reachable or self.commit_index < progress.held_until:
+        if not progress.peer.reachable or self.commit_index < progress.held_until:
             return
-        settings = context.settings
-        if progress.state is ProgressState.SNAPSHOT:
+        if progress.state is not _REPLICATE or progress.next_index <= self.log.last:
+            self._send_missing_entries(progress, has_priority)
+        if progress.sent_commit_index < self.commit_index:
+            settings = self.context.settings
+            if (
+                self.id in settings.eager_groups
+                and progress.state is _REPLICATE
+                and not progress.is_paused(settings)
+            ):
+                self._maybe_send_append(progress)
+                self._await_response(progress)
+            self.schedule_commit_update(progress)
+
+    def _send_missing_entries(self, progress: Progress, has_priority: bool) -> None:
+        settings = self.context.settings
+        if progress.state is _SNAPSHOT:
             self._send_snapshot(progress, has_priority)
-        while progress.state is not ProgressState.SNAPSHOT and not progress.is_paused(settings):
-            if progress.state is ProgressState.REPLICATE:
-                if progress.next_index > self.log.last:
-                    break
+        while progress.state is not _SNAPSHOT:
+            if progress.state is _REPLICATE and progress.next_index > self.log.last:
+                break
+            if progress.is_paused(settings):
+                break
+            if progress.state is _REPLICATE:
                 if not (
-                    has_priority or self._has_inflight_capacity(peer) or self._small_new_entries(progress)
+                    has_priority
+                    or self._has_inflight_capacity(progress.peer)
+                    or self._small_new_entries(progress)
                 ):
-                    peer.blocked_groups[self.id] = None
+                    progress.peer.blocked_groups[self.id] = None
                     break
                 has_priority = False
             # The entries that the follower needs have been compacted away (7).
             if not self._maybe_send_append(progress):
                 self._offer_snapshot(progress)
-        if progress.is_awaiting_response:
-            key = (self.id, node)
-            if key not in context.awaiting_response:
-                context.awaiting_response[key] = progress
-                progress.last_active_at = context.now
-        if progress.sent_commit_index < self.commit_index:
-            if (
-                self.id in settings.eager_groups
-                and progress.state is ProgressState.REPLICATE
-                and not progress.is_paused(settings)
-            ):
-                self._maybe_send_append(progress)
-            self.schedule_commit_update(progress)
+        self._await_response(progress)
+
+    def _await_response(self, progress: Progress) -> None:
+        """Have ``retry`` called if the follower owes a response and does not send it."""
+        context, key = self.context, (self.id, progress.node)
+        if key not in context.awaiting_response and progress.is_awaiting_response:
+            context.awaiting_response[key] = progress
+            progress.last_active_at = context.now
 
     def _add_follower(self, node: int) -> None:
         self.progress[node] = Progress(self.context.peer(node), self.log.last + 1, self.context.now)
@@ -527,7 +578,7 @@ class Group:
         if prev < log.first - 1 or (prev_term is None and prev > progress.commit_index):
             return False
         progress.last_term = prev_term or 0
-        if progress.state is ProgressState.PROBE:
+        if progress.state is _PROBE:
             entries = self._small_new_entries(progress)  # A larger probe would be wasted if the logs differ.
             progress.probe_sent = True
         else:
@@ -536,10 +587,14 @@ class Group:
             except LookupError:
                 return False
         self._send_append_entries(progress, entries)
-        progress.on_sent(prev + len(entries), sum([len(entry[4]) for entry in entries]))
+        size = 0
+        for entry in entries:
+            size += len(entry.payload)
+        progress.on_sent(prev + len(entries), size)
         # Pipelining: advance nextIndex without waiting for the response (thesis 10.2.2).
-        if entries and progress.state is ProgressState.REPLICATE:
+        if entries and progress.state is _REPLICATE:
             progress.next_index, progress.last_term = entries[-1].index + 1, entries[-1].term
+            progress.caught_up_in_tick = self.context.tick_count if progress.next_index > log.last else -1
         return True
 
     def _send_append_entries(self, progress: Progress, entries: Sequence[Entry]) -> None:
@@ -589,9 +644,9 @@ class Group:
         if message.match_index > self.log.last:
             return
         advanced = message.match_index > progress.match_index
-        if progress.state is ProgressState.REPLICATE:
+        if progress.state is _REPLICATE:
             progress.on_acknowledged(message.match_index)
-        elif progress.state is ProgressState.PROBE:
+        elif progress.state is _PROBE:
             progress.match_index = max(progress.match_index, message.match_index)
             if progress.probe_sent:
                 progress.become_replicate()
@@ -600,10 +655,12 @@ class Group:
         elif advanced or (progress.sender and message.match_index >= progress.sender.snapshot.index):
             progress.match_index = max(progress.match_index, message.match_index)
             progress.become_probe()
-        if progress.state is not ProgressState.REPLICATE or progress.next_index <= self.log.last:
+        if progress.state is not _REPLICATE or progress.next_index <= self.log.last:
             self.context.mark_dirty(self)
         if advanced:
             if message.match_index > self.commit_index:
+                if node in self.membership.voters and self._is_spare(progress):
+                    progress.peer.has_overtaken = True
                 self.maybe_commit()
                 # The commit may have removed this leader from the group.
                 if self.role is not Role.LEADER:
@@ -623,7 +680,7 @@ class Group:
         return progress if known_boot in (0, boot) else None
 
     def _on_reject(self, progress: Progress, message: AppendEntriesResponse) -> None:
-        if progress.state is ProgressState.SNAPSHOT:
+        if progress.state is _SNAPSHOT:
             return
         if not message.match_index:  # It has no state, and our log alone cannot rebuild it.
             self._offer_snapshot(progress)
@@ -631,7 +688,7 @@ class Group:
         # Ignore stale rejections: of an index that is known to match, or of anything but the current probe.
         if message.match_index <= progress.match_index:
             return
-        if progress.state is ProgressState.PROBE and message.match_index != progress.next_index - 1:
+        if progress.state is _PROBE and message.match_index != progress.next_index - 1:
             return
         # Use the hint to skip whole conflicting terms, instead of one entry per round trip (5.3).
         index = self.log.possible_match(message.hint_index, message.hint_term)[0]
@@ -681,7 +738,7 @@ class Group:
             or progress.match_index < self.log.last
             or progress.commit_index < self.commit_index
         ):
-            progress.become_probe(progress.next_index if progress.state is ProgressState.PROBE else None)
+            progress.become_probe(progress.next_index if progress.state is _PROBE else None)
         else:
             return
         self.context.mark_dirty(self)
@@ -703,9 +760,8 @@ class Group:
         """
         voters = self.membership.voters
         me, progress = self.context.me, self.progress
-        match_indexes = sorted(
-            [self.durable_index if node == me else progress[node].match_index for node in voters]
-        )
+        match_indexes = [self.durable_index if node == me else progress[node].match_index for node in voters]
+        match_indexes.sort()
         index = match_indexes[-self.membership.quorum]
         if index <= self.commit_index or index < self.term_start_index:
             return
@@ -908,7 +964,7 @@ class Group:
     def _offer_snapshot(self, progress: Progress) -> None:
         context = self.context
         progress.become_probe(progress.next_index)
-        progress.state = ProgressState.SNAPSHOT
+        progress.state = _SNAPSHOT
         context.transfer_count += 1
         progress.sender = SnapshotSender(
             context.reader.snapshot(self.id), context.transfer_count, context.now
@@ -1235,6 +1291,7 @@ class Group:
                 f"node {target} is not a voter of group {self.id}; the voters are {self.membership.voters}"
             )
         self.transferee = target
+        context.mark_dirty(self)  # The target may have deferred entries.
         context.timers.set(self.id, Timer.TRANSFER, context.now + context.settings.election_timeout)
         self._try_transfer()
 

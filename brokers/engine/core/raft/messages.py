@@ -207,6 +207,7 @@ _CHUNK = struct.Struct(">BQQQQ?QII")
 _HEARTBEAT = struct.Struct(">BQQQI")
 _CLAIMS = struct.Struct(">BQI")
 _APPEND_CODE, _CHUNK_CODE = 5, 9
+_FIRST_PAYLOAD_OFFSET = _APPEND.size + _ENTRY.size
 
 
 def encode(message: Message) -> list[bytes]:
@@ -240,10 +241,11 @@ def encode(message: Message) -> list[bytes]:
 
 
 def _with_entries(head: bytes, entries: Sequence[Entry]) -> list[bytes]:
-    pack = _ENTRY.pack
-    table = b"".join([pack(entry[2], entry[3], len(entry[4])) for entry in entries])
-    pieces = [head + table]
-    pieces.extend([entry[4] for entry in entries])
+    table, pieces = [head], [b""]
+    for _, _, term, kind, payload in entries:
+        table.append(_ENTRY.pack(term, kind, len(payload)))
+        pieces.append(payload)
+    pieces[0] = b"".join(table)
     return pieces
 
 
@@ -338,6 +340,11 @@ def _decode_append(view: memoryview, rest: bytes) -> Message:
     _, group, term, prev_index, prev_term, commit, boot, count = _unpack_header(
         "AppendEntries", _APPEND, view
     )
+    if count == 1 and not rest and len(view) >= _FIRST_PAYLOAD_OFFSET:  # The usual case without a backlog.
+        entry_term, kind, length = _ENTRY.unpack_from(view, _APPEND.size)
+        if _FIRST_PAYLOAD_OFFSET + length == len(view):
+            entry = Entry(group, prev_index + 1, entry_term, kind, bytes(view[_FIRST_PAYLOAD_OFFSET:]))
+            return AppendEntries(group, term, prev_index, prev_term, commit, boot, [entry])
     entries, after = _decode_entries("AppendEntries", group, prev_index + 1, count, view, _APPEND.size, rest)
     _check_end("AppendEntries", after, 0)
     return AppendEntries(group, term, prev_index, prev_term, commit, boot, entries)

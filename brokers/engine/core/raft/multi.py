@@ -9,8 +9,15 @@ from __future__ import annotations
 from brokers.engine.core.raft.elections import ElectionScheduler
 from brokers.engine.core.raft.group import Group
 from brokers.engine.core.raft.liveness import Liveness
-from brokers.engine.core.raft.messages import Claims, ClaimsRequest, Heartbeat, HeartbeatResponse, Message
+from brokers.engine.core.raft.messages import (
+    ClaimsRequest,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    NodeMessage,
+)
 from brokers.engine.core.raft.node_context import InstallDone, NodeContext, RepairDone, Timer
+from brokers.engine.core.raft.peers import Peer
 from brokers.engine.core.raft.records import (
     KIND_DATA,
     GroupImage,
@@ -250,24 +257,37 @@ class Multi:
         """Handle a message from ``peer``. Messages for unknown groups are ignored."""
         context, liveness = self._context, self._liveness
         context.now = now
-        if isinstance(message, Heartbeat):
+        if not isinstance(message, NodeMessage):
+            group = self._groups.get(message.group)
+            if group is not None:
+                group.receive(peer, message)
+        elif isinstance(message, Heartbeat):
             liveness.on_heartbeat(peer, message)
         elif isinstance(message, HeartbeatResponse):
             liveness.on_heartbeat_response(peer, message)
         elif isinstance(message, ClaimsRequest):
             liveness.on_claims_request(peer)
-        elif isinstance(message, Claims):
-            liveness.on_claims(peer, message)
         else:
-            group = self._groups.get(message.group)
-            if group is not None:
-                group.receive(peer, message)
+            liveness.on_claims(peer, message)
 
     def tick(self, now: float) -> None:
         """Advance the clock and run due timers. Call about every 20 ms."""
         self._context.now = now
         self._liveness.tick()
         self._run_timers()
+        self._send_deferred_entries()
+
+    def _send_deferred_entries(self) -> None:
+        """Rank the peers again, and catch up the spare followers (see ``Group.broadcast_append``)."""
+        context = self._context
+        context.tick_count += 1
+        for peer in context.peers.values():
+            if peer.has_overtaken:
+                peer.has_overtaken = False
+                peer.rank = 1 + max(other.rank for other in context.peers.values())
+            if peer.deferred_groups:
+                context.dirty_groups.update(peer.deferred_groups)
+                peer.deferred_groups.clear()
 
     def _run_timers(self) -> None:
         context = self._context
@@ -320,10 +340,17 @@ class Multi:
             else:
                 group.on_vote_response(context.me, message)
 
+    @property
+    def has_work(self) -> bool:
+        """True if a call since the last ``take_ready`` may have produced a ``Ready``."""
+        return bool(self._context.dirty_groups or self._context.ready)
+
     def take_ready(self) -> Ready | None:
         """Return the records to write, messages to send and entries to apply now, or None if there is none."""
         context = self._context
-        self._resume_blocked_groups()
+        for peer in context.peers.values():
+            if peer.blocked_groups:
+                self._resume_blocked_groups(peer)
         while context.dirty_groups:
             touched, context.dirty_groups = context.dirty_groups, {}
             for group_id in touched:
@@ -344,15 +371,13 @@ class Multi:
             context.token += 1
         return ready
 
-    def _resume_blocked_groups(self) -> None:
+    def _resume_blocked_groups(self, peer: Peer) -> None:
         """Let the groups that wait for a peer's in-flight capacity send, in round-robin order."""
-        max_inflight_bytes = self._context.settings.max_inflight_bytes
-        for peer in self._context.peers.values():
-            while peer.blocked_groups and peer.inflight_bytes < max_inflight_bytes:
-                group_id = next(iter(peer.blocked_groups))
-                del peer.blocked_groups[group_id]
-                group = self._groups[group_id]
-                group.replicate_to(group.progress[peer.node], has_priority=True)
+        while peer.blocked_groups and peer.inflight_bytes < self._context.settings.max_inflight_bytes:
+            group_id = next(iter(peer.blocked_groups))
+            del peer.blocked_groups[group_id]
+            group = self._groups[group_id]
+            group.replicate_to(group.progress[peer.node], has_priority=True)
 
 
 def empty_image(group: int) -> GroupImage:

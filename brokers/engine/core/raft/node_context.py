@@ -99,6 +99,7 @@ class NodeContext:
         self.rng = rng
         self.settings = settings
         self.now = 0.0
+        self.tick_count = 0
         self.grace_until = 0.0
         self.election_duration = 0.0
         self.peer_timeout = settings.election_timeout

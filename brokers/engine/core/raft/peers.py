@@ -72,6 +72,9 @@ class Peer:
         commit_updates: Groups whose commit index it has not acknowledged.
         inflight_bytes: Entry and snapshot bytes that were sent to it and are not yet durable there.
         blocked_groups: Groups that wait, in order, for ``inflight_bytes`` to fall below the limit.
+        rank: Among a group's followers, those with the highest ranks get new entries first.
+        has_overtaken: Since the last tick, it has acknowledged an entry before the higher ranks could commit it.
+        deferred_groups: Groups that send it their new entries on the next tick.
     """
 
     def __init__(self, node: int, now: float) -> None:
@@ -91,6 +94,9 @@ class Peer:
         self.commit_updates: dict[int, None] = {}
         self.inflight_bytes = 0
         self.blocked_groups: dict[int, None] = {}
+        self.rank = -node
+        self.has_overtaken = False
+        self.deferred_groups: dict[int, None] = {}
         self.seq = 0
         self._sent_heartbeats: deque[tuple[int, float, list[tuple[int, int, int]]]] = deque(maxlen=64)
         self.mismatches = 0
@@ -162,6 +168,8 @@ class Progress:
     """True if the follower's current process voted for the leader in this term."""
     held_until: int = 0
     """The leader sends the follower nothing until this index is committed."""
+    caught_up_in_tick: int = -1
+    """The value of ``NodeContext.tick_count`` when the last append was sent, or -1 if it left entries behind."""
 
     def __post_init__(self) -> None:
         self.node = self.peer.node
@@ -202,7 +210,9 @@ class Progress:
         """Record that the entries up to ``index`` are durable on the follower."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
-            self.set_inflight_bytes(self.inflight_bytes - inflight.popleft()[1])
+            size = inflight.popleft()[1]
+            self.inflight_bytes -= size
+            self.peer.inflight_bytes -= size
         if index > self.match_index:
             self.match_index = index
         if self.next_index <= index:
@@ -211,7 +221,8 @@ class Progress:
     def on_sent(self, last: int, size: int) -> None:
         """Record an append of ``size`` bytes that ends at index ``last``."""
         self.inflight.append((last, size))
-        self.set_inflight_bytes(self.inflight_bytes + size)
+        self.inflight_bytes += size
+        self.peer.inflight_bytes += size
 
     def is_paused(self, settings: Settings) -> bool:
         """Return whether sending must wait for an acknowledgment."""
