@@ -718,6 +718,7 @@ class Node:
             self.queues.resume_throttled()
             self.queues.give_up_on_silent_nodes()
             self.lifecycle.close_crashed()
+            self.queues.release_acks()
             self.queues.fire_timers()
             self.queues.resume_deliveries()
             self.replies.resume_deliveries()
@@ -745,23 +746,40 @@ class Node:
             return
         self.turn_count += 1
         try:
-            has_deferred_work = self.broker.slice.run_deferred()
+            has_more = self.broker.slice.run_deferred()
             self.queues.flush_links()
             deadline = time.monotonic() + MAX_TURN_S
-            has_progressed = True
-            while has_progressed and time.monotonic() < deadline:
-                has_progressed = self.queues.turn()
-                has_progressed |= self.replication.turn(self.peers, self.applier, deadline)
+            has_more |= self._process(deadline)
+            if self.replication.has_unwritten_records:
+                self.replication.write()
+                if self.replication.has_work:
+                    has_more |= self._process(deadline)
             self.scheduler.is_scheduled = False  # This iteration has served all wake() calls so far.
-            if has_deferred_work or has_progressed or self.queues.has_dirty_links:
+            if has_more or self.replication.has_unwritten_records:
                 self.scheduler.wake()
-            self.peers.flush()
             if self.queues.stale_stats:
                 self.view.on_queues_changed()
-            if self.sockets.dirty:
-                self.sockets.flush()
         except Exception as error:
             self.scheduler.fail(error)
+
+    def _process(self, deadline: float) -> bool:
+        """Run Raft and the queues until ``deadline``, and write to the sockets. Return whether work remains."""
+        replication, peers = self.replication, self.peers
+        # Commits go first, so that one run of a queue's leader handles them together with new publishes.
+        replication.turn(peers, self.applier, deadline)
+        self.queues.dispatch_local()
+        if self.sockets.dirty:
+            self.sockets.flush()  # Publishers get their confirms before the deliveries are prepared.
+        while self.queues.turn():
+            if replication.has_work:
+                replication.turn(peers, self.applier, deadline)
+                peers.flush()  # The followers start while this node serves its own clients.
+            if time.monotonic() >= deadline:
+                break
+        peers.flush()
+        if self.sockets.dirty:
+            self.sockets.flush()
+        return self.queues.has_work or replication.has_work
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:

@@ -139,12 +139,12 @@ class Log:
         writer.start(Reclaimer(catalog, writer, settings.segment_bytes // 64).reclaim)
         return log, sorted(images)
 
-    def append(self, records: Sequence[Record], token: int) -> None:
+    def append(self, records: Sequence[Record], token: int, *, defer_write: bool = False) -> None:
         """Queue records for an atomic write. They are readable at once, but durable only after ``on_synced``.
 
         After a crash, either all records of a call are present or none is. ``token`` must not decrease
         between calls. Entries that belong to an installed snapshot must be appended before it or in the same
-        call.
+        call. With ``defer_write``, an idle writer does not start before ``flush``.
 
         Raises:
             LogFailed: If an earlier write or fsync failed.
@@ -174,7 +174,15 @@ class Log:
         with self._catalog.lock:
             self._writer.check_open()
             items = self._catalog.add(records)
-            self._writer.enqueue(WriteRequest(items, size, token, now))
+            self._writer.enqueue(WriteRequest(items, size, token, now), wake=not defer_write)
+
+    def flush(self) -> int:
+        """Start to write the records of ``append(defer_write=True)``.
+
+        Return the size of the write in bytes, or 0 if the records have to wait for an earlier write.
+        """
+        with self._catalog.lock:
+            return self._writer.wake()
 
     def read(self, group: int, low: int, high: int, max_bytes: int) -> list[Entry]:
         """Return the entries of ``group`` from ``low`` to ``high`` inclusive (see ``LogReader``).

@@ -19,6 +19,9 @@ RecordLocation = tuple[SegmentHandle, int, int]
 def read_entries(catalog: Catalog, group: int, low: int, high: int, max_bytes: int) -> list[Entry]:
     """See ``Log.read``."""
     with catalog.lock:
+        state = catalog.groups.get(group)
+        if low == high and state is not None and (entry := state.cached_entries.get(low)) is not None:
+            return [entry]
         items = _locate_entries(catalog, group, low, high, max_bytes)
     return [
         item if isinstance(item, Entry) else read_entry_at(item, group, low + step)

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from brokers.engine.storage import format as fmt
@@ -76,7 +77,9 @@ class Writer:
         self._settings = settings
         self._on_synced = on_synced
         self._on_failure = on_failure
-        self._condition = threading.Condition(catalog.lock)
+        self._lock = catalog.lock
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()
+        """Wakes the thread. It costs a fraction of a ``threading.Condition``, which is written in Python."""
         self._queue: deque[WriteRequest] = deque()
         self._queued_bytes = 0
         self._is_sleeping = False
@@ -107,16 +110,19 @@ class Writer:
 
     # Called by other threads, with the catalog's lock held.
 
-    def enqueue(self, request: WriteRequest) -> None:
+    def enqueue(self, request: WriteRequest, *, wake: bool = True) -> None:
         self._queue.append(request)
         self._queued_bytes += request.size
-        self.wake()
+        if wake:
+            self.wake()
 
-    def wake(self) -> None:
-        """Wake the writer thread if it is idle."""
-        if self._is_sleeping:
-            self._is_sleeping = False
-            self._condition.notify()
+    def wake(self) -> int:
+        """Wake the writer thread if it is idle. Return the bytes that it is about to write, or 0 if it was busy."""
+        if not self._is_sleeping:
+            return 0
+        self._is_sleeping = False
+        self._wakeups.put(True)
+        return self._queued_bytes
 
     def check_open(self) -> None:
         """Raise ``LogFailed`` or ``LogClosed`` if the log no longer accepts records."""
@@ -142,9 +148,9 @@ class Writer:
 
     def close(self) -> None:
         """Flush pending requests, seal the segment and stop the thread. The caller must not hold the lock."""
-        with self._condition:
+        with self._lock:
             self._is_closing = True
-            self._condition.notify()
+            self._wakeups.put(True)
         self._thread.join()
 
     # The methods below run on the writer thread.
@@ -161,7 +167,8 @@ class Writer:
                     self._write_sync_mark()
                 if self._catalog.needs_reclaim:
                     self._reclaim()
-                self._refill_reserve()
+                if self._reserve.is_incomplete:
+                    self._refill_reserve()
             self._shut_down()
         except Exception as error:
             # After any error, nothing more may be reported as durable. A failed fsync is not retried: Linux
@@ -169,14 +176,14 @@ class Writer:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        with self._condition:
+        with self._lock:
             self.failure = error
         self._on_failure(error)
 
     def _next_batch(self) -> list[WriteRequest] | None:
         """Wait for the next batch. Return an empty list if the log is idle, or None if it is closing."""
         limit = self._settings.batch_bytes
-        with self._condition:
+        with self._lock:
             self._busy_since = None
             while not self._queue:
                 if self._is_closing:
@@ -184,7 +191,7 @@ class Writer:
                 if self._catalog.needs_reclaim:
                     return []
                 self._is_sleeping = True
-                woken = self._condition.wait(self._idle_timeout())
+                woken = self._sleep(self._idle_timeout())
                 self._is_sleeping = False
                 if not woken and not self._queue:
                     return []
@@ -200,6 +207,16 @@ class Writer:
                 size += request.size
             self._queued_bytes -= size
         return batch
+
+    def _sleep(self, timeout: float | None) -> bool:
+        """Release the lock until ``wake`` is called or ``timeout`` seconds pass. Return False after a timeout."""
+        self._lock.release()
+        try:
+            return self._wakeups.get(timeout=timeout)
+        except Empty:
+            return False
+        finally:
+            self._lock.acquire()
 
     def _idle_timeout(self) -> float | None:
         """Return the seconds until an idle writer has background work, or None if it has none."""
@@ -217,18 +234,24 @@ class Writer:
                 if error.errno not in DISK_FULL_ERRNOS:
                     raise
                 self._refill_at = now + self._settings.disk_full_retry_s
-            with self._condition:
+            with self._lock:
                 self.is_disk_full = self._reserve.is_incomplete
 
     def _commit(self, batch: list[WriteRequest]) -> None:
-        size = sum(request.size for request in batch)
+        items: list[Item] = []
+        size, token = 0, None
+        for request in batch:
+            items += request.items
+            size += request.size
+            if request.token is not None:
+                token = request.token  # Tokens do not decrease.
         started = time.monotonic()
         has_reported_full = False
         while True:
             try:
                 if self._is_sealed or (self._segment.size + size > self._size_limit and self._table.tables):
                     self._roll_over()
-                placed, end = self._write([item for request in batch for item in request.items])
+                placed, end = self._write(items)
                 break
             except OSError as error:
                 if error.errno not in DISK_FULL_ERRNOS:
@@ -242,14 +265,13 @@ class Writer:
         self._disk.sync(self._handle.fd, self._segment.path)
         self.sync_times.record(time.monotonic() - started)
         self.synced = (self._segment.number, end)
-        with self._condition:
+        with self._lock:
             self.is_disk_full = self._reserve.is_incomplete
             self._segment.size = end
             self._catalog.on_batch_written(self._segment, self._table, placed)
         self._is_sync_marked = False
-        tokens = [request.token for request in batch if request.token is not None]
-        if tokens:
-            self._on_synced(max(tokens))
+        if token is not None:
+            self._on_synced(token)
         for request in batch:
             if request.on_durable is not None:
                 request.on_durable()
@@ -268,7 +290,7 @@ class Writer:
             self._is_sync_marked = True
             return
         self._disk.sync(self._handle.fd, self._segment.path)
-        with self._condition:
+        with self._lock:
             self._segment.size = end
         self._is_sync_marked = True
 
@@ -290,16 +312,16 @@ class Writer:
 
     def _wait_for_space(self, cause: OSError) -> None:
         """Wait for one retry interval. Raise ``LogFull`` if the log is closing."""
-        with self._condition:
+        with self._lock:
             self.is_disk_full = True
             if self._is_closing:
                 raise LogFull(self._folder, cause)
-            self._condition.wait(self._settings.disk_full_retry_s)
+            self._sleep(self._settings.disk_full_retry_s)
 
     # Segments.
 
     def _create_segment(self) -> Segment:
-        with self._catalog.lock:
+        with self._lock:
             existing = list(self._catalog.segments)
         segment = create_segment(self._disk, self._folder, self._next_number, existing, self._reserve)
         self._next_number += 1
@@ -316,7 +338,7 @@ class Writer:
         self._allocated = os.fstat(handle.fd).st_size if self._reserve.size else 0
         self._size_limit = (min(segment_bytes, self._allocated) or segment_bytes) - TRAILER_RESERVE_BYTES
         self._is_sealed = False
-        with self._catalog.lock:
+        with self._lock:
             self._segment: Segment = segment
             self._table: SegmentTable = table
             self._handle: SegmentHandle = handle
@@ -342,7 +364,7 @@ class Writer:
         # index.
         if write_sidecar(self._disk, self._folder, segment, self._table):
             self._disk.sync_folder(self._folder)
-            with self._catalog.lock:
+            with self._lock:
                 segment.table = None
                 segment.handle = None
 
@@ -354,7 +376,7 @@ class Writer:
     def remove(self, numbers: list[int]) -> None:
         """Delete obsolete segments. A segment list that omits them must already be durable."""
         in_use = set()
-        with self._catalog.lock:
+        with self._lock:
             for number in numbers:
                 segment = self._catalog.segments.pop(number)
                 self._catalog.open_segments.drop(number)

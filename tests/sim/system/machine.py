@@ -141,7 +141,9 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
         chunk_bytes=4 << 10,
     )
     return {
-        **{f"storage.{name}": {"threading": threads} for name in ("catalog", "compact", "rewrite", "writer")},
+        **{f"storage.{name}": {"threading": threads} for name in ("catalog", "compact", "rewrite")},
+        "storage.writer": {"threading": threads, "SimpleQueue": threads.SimpleQueue},
+        "node.cluster.sync_waiter": {"SimpleQueue": threads.SimpleQueue},
         # A killed simulated process would keep its file lock, because the real process lives on.
         "storage.log": {"_lock_folder": lambda folder: os.open(folder, os.O_RDONLY)},
         "node.clocks": {"machine_boot_id": lambda: 1},

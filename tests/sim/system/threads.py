@@ -6,13 +6,17 @@ The event loop itself must never block. If it would, that is a bug in the node.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
+from queue import Empty
 from types import TracebackType
-from typing import cast
+from typing import Generic, TypeVar, cast
 
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]  # it has no stubs
 
 from tests.sim.system.loop import Loop
+
+Item = TypeVar("Item")
 
 _blocked_threads: list[greenlet] = []
 """Keeps references, because garbage collection would run the cleanup code of killed processes' threads."""
@@ -107,6 +111,31 @@ class Condition:
 
     def notify_all(self) -> None:
         self.notify(len(self._waiting))
+
+
+class SimpleQueue(Generic[Item]):
+    """Replaces ``queue.SimpleQueue``."""
+
+    def __init__(self) -> None:
+        self._items: deque[Item] = deque()
+        self._condition = Condition()
+
+    def put(self, item: Item) -> None:
+        self._items.append(item)
+        self._condition.notify()
+
+    def empty(self) -> bool:
+        return not self._items
+
+    def get(self, timeout: float | None = None) -> Item:
+        if not self._items and getcurrent() is loop().hub and timeout is not None:
+            raise Empty  # The loop's bounded wait for the disk always times out, because the loop runs the disk.
+        if not self._items:
+            with self._condition:
+                self._condition.wait(timeout)
+        if not self._items:
+            raise Empty
+        return self._items.popleft()
 
 
 class Event:

@@ -37,6 +37,11 @@ class Confirms:
 
     def encode_acks(self, first: int, last: int) -> bytes:
         """Mark messages ``first`` to ``last`` as settled and return their ``basic.ack`` frames."""
+        if first == self._head and not self._settled:  # Confirms are usually in order.
+            self._head = last + 1
+            return _FRAME.pack(
+                FRAME_METHOD, self._channel, 13, CLASS_BASIC, _ACK, last, last > first, FRAME_END
+            )
         return self._frames(_ACK, self._settle(first, last))
 
     def encode_nacks(self, first: int, last: int) -> bytes:

@@ -21,7 +21,7 @@ from brokers.engine.core.amqp.constants import ConnectionSettings, ConnectionSta
 from brokers.engine.core.amqp.control import handle_control_frame
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.frames import HEARTBEAT, frame_not_expected, method_frame, unknown_frame
-from brokers.engine.core.amqp.limits import TIME_SLICE_S
+from brokers.engine.core.amqp.limits import OVERRUN_S, TIME_SLICE_S
 from brokers.engine.core.amqp.routes import RouteCache
 from brokers.engine.core.amqp.scanner import scan
 
@@ -57,11 +57,13 @@ class ReadBuffer:
     def __contains__(self, marker: bytes) -> bool:
         return any(marker in chunk for chunk in self._chunks)
 
-    def add(self, data: bytes) -> None:
+    def add(self, data: bytes) -> bool:
+        """Buffer ``data``, and return ``has_enough``."""
         self._chunks.append(data)
         self._size += len(data)
         if len(self._chunks) > _MAX_CHUNKS:
             self._chunks = [b"".join(self._chunks)]
+        return self._size >= self._needed
 
     @property
     def has_enough(self) -> bool:
@@ -70,7 +72,7 @@ class ReadBuffer:
     def take(self) -> bytes:
         """Remove and return all buffered bytes."""
         chunks = self._chunks
-        self.clear()
+        self._chunks, self._size, self._needed = [], 0, 1
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def put_back(self, rest: bytes, needed: int) -> None:
@@ -84,6 +86,7 @@ class ReadBuffer:
 __all__ = ["Connection", "ConnectionSettings", "ConnectionState", "Counts"]
 
 _NO_LIMIT = 2**32
+_HEADER, _RUNNING, _CLOSED = ConnectionState.HEADER, ConnectionState.RUNNING, ConnectionState.CLOSED
 
 
 @dataclass(slots=True)
@@ -226,7 +229,12 @@ class Connection:
     @property
     def is_closed(self) -> bool:
         """True if the socket's owner should write the remaining output and close the socket."""
-        return self.state is ConnectionState.CLOSED
+        return self.state is _CLOSED
+
+    @property
+    def is_running(self) -> bool:
+        """True from ``connection.open-ok`` until the connection begins to close."""
+        return self.state is _RUNNING
 
     @property
     def is_paused(self) -> bool:
@@ -237,12 +245,11 @@ class Connection:
     def receive(self, data: bytes, now: float) -> None:
         """Process bytes from the socket. Invalid client input never raises an exception."""
         self.now = self._last_received_at = now
-        if self._ignores_input or self.is_closed:
+        if self._ignores_input or self.state is _CLOSED:
             return
         self._suppress_wake = self._is_receiving = True
         try:
-            self._read_buffer.add(data)
-            if self._read_buffer.has_enough and not self.is_stalled:
+            if self._read_buffer.add(data) and not self.is_stalled:
                 self._process()
         finally:
             self._is_receiving = False
@@ -397,15 +404,18 @@ class Connection:
     # Input.
 
     def _process(self) -> None:
-        if self.broker.slice.is_overrun:
+        time_slice = self.broker.slice
+        now = time_slice.clock()
+        if now >= time_slice.end + OVERRUN_S:
             # A single frame can be expensive, and any number of sockets can be readable in one event loop
             # iteration.
             self._wait_for_slice()
             return
-        self.close_if_pending()
-        self._input_started_at = self.broker.slice.clock()
+        if self._pending_close is not None:
+            self.close(self._pending_close)
+        self._input_started_at = now
         buf = self._read_buffer.take()
-        if self.state is ConnectionState.HEADER:
+        if self.state is _HEADER:
             buf = self._protocol_header(buf)
         if not buf:
             return

@@ -5,7 +5,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from itertools import repeat
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp.constants import FRAME_BODY, FRAME_HEADER, FRAME_METHOD, FRAME_OVERHEAD
@@ -89,18 +88,18 @@ class Consumer:
         first = channel.delivered + 1
         count = len(batch)
         self.delivered += count
-        positions = [delivery[0] for delivery in batch]
         if self.no_ack:
             connection.counts.auto += count
-            self.queue.settle(self, positions, Outcome.ACK)
+            self.queue.settle(self, [delivery[0] for delivery in batch], Outcome.ACK)
         else:
             if not self.unsettled:
                 self.busy_since = connection.now
             self.unsettled += count
             if self.uses_shared_prefetch:
                 channel.shared_prefetch.unsettled += count
-            entries = zip(repeat(self), positions, strict=False)
-            channel.unacked.update(zip(range(first, first + count), entries, strict=False))
+            unacked = channel.unacked
+            for tag, delivery in enumerate(batch, first):
+                unacked[tag] = (self, delivery[0])
         channel.delivered += count
         connection.counts.deliver += count
         append, join, pack = connection.out.append, b"".join, _TAG.pack

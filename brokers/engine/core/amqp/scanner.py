@@ -152,7 +152,7 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
                         kind = 1
                     elif method_key == _ACK and size == 13:
                         tag, multiple = unpack_ack(buf, pos + 11)
-                        if not multiple & 1:
+                        if not multiple & 1 or channel.unacked.claim_oldest(tag):
                             entry = channel.unacked.pop(tag, None)
                             if entry is not None:
                                 pos = end + 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp.constants import ACK_TIMEOUT_MARKER
@@ -31,6 +32,16 @@ class Unacked(dict[int, tuple["Consumer", int]]):
         super().__init__()
         self._lowest_tag = 1
 
+    def claim_oldest(self, tag: int) -> bool:
+        """Return whether ``tag`` is known to be the lowest unacked one, so that a multiple ack covers no other.
+
+        The caller must then remove it.
+        """
+        if tag != self._lowest_tag or tag not in self:
+            return False
+        self._lowest_tag += 1
+        return True
+
     def take(self, tag: int, multiple: bool) -> PositionGroups:
         """Remove and return the deliveries that an ack, nack or reject settles.
 
@@ -49,18 +60,12 @@ class Unacked(dict[int, tuple["Consumer", int]]):
         tags: Iterable[int] = range(low, tag + 1)
         if tag - low > 4 * len(self):
             tags = [held_tag for held_tag in self if held_tag <= tag]
-        pop = self.pop
-        return list(
-            _group_by_consumer(
-                [entry for held_tag in tags if (entry := pop(held_tag, None)) is not None]
-            ).items()
-        )
+        return self.take_some(tags)
 
     def take_some(self, tags: Iterable[int]) -> PositionGroups:
         """Remove and return the deliveries with these ``tags``, ignoring unknown tags."""
-        return list(
-            _group_by_consumer([entry for tag in tags if (entry := self.pop(tag, None)) is not None]).items()
-        )
+        entries = filter(None, map(self.pop, tags, repeat(None)))
+        return list(_group_by_consumer(entries).items())
 
     def take_all(self) -> PositionGroups:
         groups = list(self.positions().items())
@@ -76,11 +81,12 @@ class Unacked(dict[int, tuple["Consumer", int]]):
 
 def _group_by_consumer(entries: Iterable[tuple[Consumer, int]]) -> dict[Consumer, list[int]]:
     groups: dict[Consumer, list[int]] = {}
+    previous = None
+    positions: list[int] = []
     for consumer, position in entries:
-        if consumer in groups:
-            groups[consumer].append(position)
-        else:
-            groups[consumer] = [position]
+        if consumer is not previous:
+            previous, positions = consumer, groups.setdefault(consumer, [])
+        positions.append(position)
     return groups
 
 

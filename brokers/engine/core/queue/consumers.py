@@ -120,9 +120,9 @@ class Consumers:
     def update_credit(self, consumer: ConsumerState) -> None:
         """Update the consumer's eligibility after its message or byte credit has changed."""
         if consumer in self._members:
-            self._set_effective_credit(
-                consumer, consumer.credit if consumer.credit > 0 and consumer.byte_credit > 0 else 0
-            )
+            credit = consumer.credit if consumer.credit > 0 and consumer.byte_credit > 0 else 0
+            if credit != consumer.effective_credit:
+                self._set_effective_credit(consumer, credit)
 
     def _set_effective_credit(self, consumer: ConsumerState, effective_credit: int) -> None:
         if effective_credit and not consumer.effective_credit:

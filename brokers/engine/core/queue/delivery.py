@@ -142,7 +142,8 @@ class Dispatcher:
     @property
     def ready(self) -> int:
         """The number of messages ready for delivery."""
-        return self.state.messages - len(self.held) - len(self.settling) - self.unavailable
+        state = self.state
+        return state.messages - self.held.size - self.settling.size - self.parked.size - len(state.dying)
 
     @property
     def ready_bytes(self) -> int:
@@ -409,11 +410,14 @@ class Dispatcher:
             ready_run = select(ceiling)
             if ready_run is None:
                 return None
-            end = min(ready_run.end, ready_run.first + limit)
+            lane, first, end, redelivered = ready_run
+            if end - first <= limit and self.check_expiry is None:
+                return ready_run
+            end = min(end, first + limit)
             is_expired = False
             if self.check_expiry is not None:
-                end, is_expired = self.check_expiry(ready_run.first, end)
-            ready_run = ready_run._replace(end=end)
+                end, is_expired = self.check_expiry(first, end)
+            ready_run = ReadyRun(lane, first, end, redelivered)
             if not is_expired:
                 return ready_run
             self.expired.append(self._drop(ready_run))
@@ -480,11 +484,10 @@ class Dispatcher:
         while budget > 0 and (candidate := self.consumers.next()) is not None:
             consumer, peer_count = candidate
             chunk = consumer.credit
-            if peer_count > 1:
+            if peer_count > 1 and chunk > 1:
+                ready = self.ready
                 chunk = (
-                    min(MAX_CHUNK_MESSAGES, self.ready // (4 * peer_count))
-                    if self.ready > MAX_CHUNK_MESSAGES
-                    else 1
+                    min(MAX_CHUNK_MESSAGES, ready // (4 * peer_count)) if ready > MAX_CHUNK_MESSAGES else 1
                 )
             run = self.take(min(max(1, chunk), consumer.credit, budget))
             if run is None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from io import SEEK_END, BytesIO
-from struct import Struct
+from itertools import chain
+from struct import Struct, pack, unpack_from
 from typing import NamedTuple, cast
 
 PUBLISH, SETTLE, RETURN, WATERMARK, DEAD, RETRY, JOURNAL, MOVE, CLOSE, KEYED, DELAYED_RETURN = range(1, 12)
@@ -20,6 +21,8 @@ PUBLISH_KINDS = (PUBLISH, KEYED)
 
 _stamp = Struct(">BQI")
 _batch = Struct(">QQIHI")
+_publish_head = Struct(">xQIQQIHI")
+"""``_stamp`` without the entry kind, and ``_batch``."""
 _settle = Struct(">BBqI")
 _return = Struct(">BiQI")
 _retry_delay = Struct(">QQ")
@@ -31,6 +34,8 @@ _key = Struct(">I16sQQQ")
 _count = Struct(">I")
 
 MESSAGE_PREFIX = _message.size
+pack_prefix = _message.pack
+"""Like ``message_prefix``, but takes the lengths of the route and the header."""
 MAX_DELIVERY_LIMIT = 2**31 - 1
 """The highest delivery limit that an entry can encode."""
 MESSAGE_OVERHEAD_BYTES = 64
@@ -114,7 +119,7 @@ def encode_batch(
     """
     count = len(ends)
     head = _stamp.pack(PUBLISH, 0, count) + _batch.pack(origin, serial, count, flags, body_bytes)
-    return b"".join((head, Struct(f">{count}I").pack(*ends), *parts))
+    return b"".join((head, pack(f">{count}I", *ends), *parts))
 
 
 def encode_publish(
@@ -130,7 +135,7 @@ def encode_publish(
     appended after the messages. The batch is not copied if the caller holds no other reference to it.
     """
     if accepted is None:
-        accepted = batch_identity(batch)[2]
+        accepted = _batch.unpack_from(batch, BATCH_OFFSET)[2]
     head = _stamp.pack(KEYED if keys else PUBLISH, stamp, accepted)
     if has_high_priority:
         origin, serial, count, flags, body_bytes = _batch.unpack_from(batch, BATCH_OFFSET)
@@ -172,8 +177,7 @@ def renumber_batch(batch: bytes, origin: int, serial: int) -> bytes:
 
 def publish_head(payload: bytes) -> PublishHead:
     """Decode the header of a publish entry."""
-    _, stamp, accepted = _stamp.unpack_from(payload)
-    return PublishHead(stamp, accepted, *_batch.unpack_from(payload, BATCH_OFFSET))
+    return PublishHead(*_publish_head.unpack_from(payload))
 
 
 class EntryMessages:
@@ -183,9 +187,9 @@ class EntryMessages:
 
     def __init__(self, payload: bytes) -> None:
         self.payload = payload
-        head = publish_head(payload)
-        self.stamp, self.count, self.flags = head.stamp, head.size, head.flags
-        self.ends: tuple[int, ...] = Struct(f">{self.count}I").unpack_from(payload, TABLE_OFFSET)
+        head: tuple[int, ...] = _publish_head.unpack_from(payload)
+        self.stamp, _, _, _, self.count, self.flags, _ = head
+        self.ends: tuple[int, ...] = unpack_from(f">{self.count}I", payload, TABLE_OFFSET)
         self.start = TABLE_OFFSET + 4 * self.count
 
     def slice(self, first: int, end: int) -> tuple[list[int], bytes]:
@@ -348,12 +352,12 @@ def encode_close(reason: str) -> bytes:
 
 def encode_runs(runs: Sequence[Run]) -> bytes:
     """Encode ranges of message positions as pairs of u64."""
-    return Struct(f">{2 * len(runs)}Q").pack(*(value for run in runs for value in run))
+    return pack(f">{2 * len(runs)}Q", *chain.from_iterable(runs))
 
 
 def decode_runs(data: bytes | memoryview, offset: int, count: int) -> list[Run]:
     """Decode ``count`` ranges of message positions starting at ``offset``."""
-    bounds = Struct(f">{2 * count}Q").unpack_from(data, offset)
+    bounds = unpack_from(f">{2 * count}Q", data, offset)
     return list(zip(bounds[0::2], bounds[1::2], strict=True))
 
 

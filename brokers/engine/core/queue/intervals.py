@@ -18,13 +18,14 @@ BLOCK_BOUNDS: Final = 512
 class IntervalSet:
     """A set of non-negative integers, initially [0, floor) plus ``initial_runs``."""
 
-    __slots__ = ("_blocks", "_first_bounds", "_size")
+    __slots__ = ("_blocks", "_first_bounds", "size")
 
     def __init__(self, floor: int = 0, initial_runs: Iterable[tuple[int, int]] = ()) -> None:
         self._blocks: list[list[int]] = [[]]
         """Interval bounds in ascending order, split into several lists: start, end, start, end, ..."""
         self._first_bounds = [0]
-        self._size = 0
+        self.size = 0
+        """The number of members. The delivery path reads it directly, because ``len`` costs a function call."""
         self.add(0, floor)
         for start, end in initial_runs:
             self.add(start, end)
@@ -40,7 +41,7 @@ class IntervalSet:
         return bisect_right(block, position) % 2 == 1
 
     def __len__(self) -> int:
-        return self._size
+        return self.size
 
     def __iter__(self) -> Iterator[int]:
         return (position for run in self.runs() for position in range(*run))
@@ -48,7 +49,7 @@ class IntervalSet:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, IntervalSet):
             return NotImplemented
-        return self._size == other._size and list(self.runs()) == list(other.runs())
+        return self.size == other.size and list(self.runs()) == list(other.runs())
 
     def __repr__(self) -> str:
         return f"IntervalSet({self.floor}, {self.runs_above_floor()})"
@@ -71,13 +72,16 @@ class IntervalSet:
             return 0
         added = end - start
         block = self._blocks[-1]
-        if block and block[-1] <= start:  # Fast path: deliveries and acks are usually sequential.
-            if block[-1] == start:
+        if not block or block[-1] <= start:  # Fast path: deliveries and acks are usually sequential.
+            if not block:
+                block += (start, end)
+                self._first_bounds[0] = start
+            elif block[-1] == start:
                 block[-1] = end
             else:
                 block += (start, end)
                 self._rebalance(len(self._blocks) - 1, block)
-            self._size += added
+            self.size += added
             return added
         block_index, block = self._merge_blocks(start, end)
         low, high = bisect_left(block, start), bisect_right(block, end)
@@ -87,20 +91,28 @@ class IntervalSet:
             )
         block[low:high] = [start, end][low % 2 : 2 - high % 2]
         self._rebalance(block_index, block)
-        self._size += added
+        self.size += added
         return added
 
     def remove(self, start: int, end: int) -> list[tuple[int, int]]:
         """Remove [start, end) and return the intervals that were members."""
-        if end <= start or not self._size:
+        if end <= start or not self.size:
             return []
-        block_index, block = self._merge_blocks(start, end)
+        block_index, block = (
+            (0, self._blocks[0]) if len(self._blocks) == 1 else self._merge_blocks(start, end)
+        )
         low = bisect_right(block, start)
-        # Fast path: remove the start of a run.
-        if low % 2 and block[low - 1] == start and end < block[low]:
-            block[low - 1] = end
-            self._first_bounds[block_index] = block[0]
-            self._size -= end - start
+        # Fast path: remove a run, or the start of one.
+        if low % 2 and block[low - 1] == start and end <= block[low]:
+            if end < block[low]:
+                block[low - 1] = end
+            else:
+                del block[low - 1 : low + 1]
+            if block:
+                self._first_bounds[block_index] = block[0]
+            elif len(self._blocks) > 1:
+                self._rebalance(block_index, block)
+            self.size -= end - start
             return [(start, end)]
         low, high = bisect_left(block, start), bisect_right(block, end)
         if low == high and not low % 2:
@@ -108,7 +120,7 @@ class IntervalSet:
         removed = _intersect(block, low, high, start, end)
         block[low:high] = [start] * (low % 2) + [end] * (high % 2)
         self._rebalance(block_index, block)
-        self._size -= sum(run_end - run_start for run_start, run_end in removed)
+        self.size -= sum(run_end - run_start for run_start, run_end in removed)
         return removed
 
     def _merge_blocks(self, start: int, end: int) -> tuple[int, list[int]]:
@@ -180,6 +192,14 @@ def _intersect(block: list[int], low: int, high: int, start: int, end: int) -> l
         for run_start, run_end in zip(bounds[::2], bounds[1::2], strict=True)
         if run_start < run_end
     ]
+
+
+def count_positions(runs: Iterable[tuple[int, int]]) -> int:
+    """Return the total length of half-open ranges."""
+    count = 0
+    for first, end in runs:
+        count += end - first
+    return count
 
 
 def to_runs(positions: Iterable[int]) -> list[tuple[int, int]]:

@@ -193,7 +193,7 @@ class ReadyMessages:
 
     def _next_by_position(self, lane: Lane, ceiling: int) -> ReadyRun | None:
         redelivered_end = None
-        if lane.explicit:
+        if lane.explicit.size:
             first, end = next(lane.explicit.runs())
             # A message requeued before any client saw it is not a redelivery, unless later messages
             # overtook it. Those are now unacked, settled, or seen and requeued.
@@ -214,7 +214,7 @@ class ReadyMessages:
         """Return the end of the prefix of [first, end) with the same redelivered flag, and that flag."""
         if first < self._fence:
             return min(end, self._fence), True
-        if not self.seen:
+        if not self.seen.size:
             return end, False
         low, high = self.seen.next_gap(first, end)
         return (low, True) if first < low else (high, False)

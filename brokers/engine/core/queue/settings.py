@@ -122,6 +122,17 @@ class QueueSettings:
         """Whether a full queue rejects new messages instead of dropping old ones."""
         return self.is_bounded and self.overflow is not Overflow.DROP_HEAD
 
+    @property
+    def is_independent_of_acks(self) -> bool:
+        """Whether the queue accepts and dispatches the same messages, no matter when it learns of an ack."""
+        return not (
+            self.is_bounded
+            or self.single_active
+            or self.deduplication is not None
+            or self.group_header is not None
+            or self.gate.breaker is not None
+        )
+
     def backoff(self, attempt: int) -> int:
         """Return the delay in milliseconds before retry ``attempt`` (1-based). The last delay repeats."""
         return self.retry_backoff[min(attempt, len(self.retry_backoff)) - 1]

@@ -8,7 +8,7 @@ authenticated and use the same format version, so an undecodable message is a bu
 from __future__ import annotations
 
 from collections.abc import Sequence
-from struct import Struct, error
+from struct import Struct, error, pack, unpack_from
 from typing import Any, get_args
 
 from brokers.engine.core.queue.entries import Run, decode_runs, encode_runs, slice_or_view
@@ -58,7 +58,9 @@ def encode(message: m.Message) -> list[bytes]:
         return [flat.pack(code, *message)]
     if isinstance(message, m.Publish):
         return [_GROUP_HEADER.pack(code, message.group), message.batch, message.rest]
-    if isinstance(message, m.Settle | m.Held):
+    if isinstance(message, m.Deliver):
+        return _encode_pieces(code, message.group, message.consumer, 0, message.pieces)
+    if isinstance(message, (m.Settle, m.Held)):
         head = _LAYOUTS_WITH_RUNS[cls].pack(code, *message[:-1], len(message.runs))
         return [head, encode_runs(message.runs)]
     if isinstance(message, m.Attach):
@@ -68,8 +70,6 @@ def encode(message: m.Message) -> list[bytes]:
         return [_INTEGERS_AND_FLAG.pack(code, *message[:3]), message.identity]
     if isinstance(message, m.GetResponse):
         return _encode_pieces(code, message.group, message.consumer, message.ready, message.pieces)
-    if isinstance(message, m.Deliver):
-        return _encode_pieces(code, message.group, message.consumer, 0, message.pieces)
     raise TypeError(
         f"cannot encode {message!r}: it is not a session message between a node and a queue's leader"
     )
@@ -79,7 +79,7 @@ def _encode_pieces(code: int, group: int, consumer: int, ready: int, pieces: lis
     parts = [_PIECES_HEADER.pack(code, group, consumer, ready, len(pieces))]
     for first, redelivered, ends, data in pieces:
         parts.append(_PIECE_HEADER.pack(first, redelivered, len(ends), len(data)))
-        parts.append(Struct(f">{len(ends)}I").pack(*ends))
+        parts.append(pack(f">{len(ends)}I", *ends))
         parts.append(data)
     return parts
 
@@ -144,7 +144,7 @@ def _decode_pieces(data: bytes, rest: bytes) -> tuple[int, int, int, list[m.Piec
     for _ in range(count):
         first, redelivered, number, size = _PIECE_HEADER.unpack_from(data, offset)
         offset += _PIECE_HEADER.size
-        ends = list(Struct(f">{number}I").unpack_from(data, offset))
+        ends = list(unpack_from(f">{number}I", data, offset))
         offset += 4 * number
         pieces.append((first, redelivered, ends, slice_or_view(data, offset, offset + size)))
         offset += size

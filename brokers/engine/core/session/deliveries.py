@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice
 
 from brokers.engine.core.messages.dead_lettering import with_delivery_count
 from brokers.engine.core.queue import entries
@@ -100,32 +99,31 @@ class Deliveries:
         has_groups = state.groups is not None
         return self._limits.settings.is_bounded or has_priorities or has_groups or bool(state.keys)
 
-    def serve_consumers(self) -> bool:
-        """Deliver to consumers that have credit. Return whether work remains for another event loop iteration."""
+    def serve_consumers(self, ready: int) -> bool:
+        """Deliver the ``ready`` messages to consumers that have credit. Return whether work remains."""
+        dispatcher, state = self._dispatcher, self._state
         pieces: dict[tuple[int, int], list[m.Piece]] = {}
-        average = self._state.bytes // self._state.messages if self._state.messages else 0
+        average = state.bytes // state.messages if state.messages else 0
         budget = max(1, MAX_DELIVERY_BYTES_PER_ITERATION // (average + entries.MESSAGE_OVERHEAD_BYTES))
-        count = size = 0
-        assignments = (
-            self._assign_gated(budget) if self._dispatcher.is_gated else self._dispatcher.assign(budget)
-        )
-        for assignment in islice(assignments, MAX_RUNS_PER_ITERATION):
-            count += 1
-            assigned_pieces = self._read_pieces(assignment, MAX_DELIVERY_BYTES_PER_ITERATION - size)
-            size += sum([len(data) for _, _, _, data in assigned_pieces])
-            end = assigned_pieces[-1][0] + len(assigned_pieces[-1][2])
-            if end < assignment.end:
-                self._dispatcher.cancel_assignment(assignment, end)
-                assignment = assignment._replace(end=end)
-            budget -= end - assignment.first
-            self._record_delivery(assignment)
-            pieces.setdefault(assignment.consumer.key, []).extend(assigned_pieces)
-            if size >= MAX_DELIVERY_BYTES_PER_ITERATION:
+        room = MAX_DELIVERY_BYTES_PER_ITERATION
+        if dispatcher.is_gated:
+            assignments = self._assign_gated(budget)
+        else:  # The limit saves the search that would find no further message.
+            assignments = dispatcher.assign(min(budget, ready) if dispatcher.groups is None else budget)
+        for count, assignment in enumerate(assignments, 1):
+            consumer, first, end, redelivered = assignment
+            stop, size = self._read_pieces(assignment, pieces.setdefault(consumer.key, []), room)
+            if stop < end:
+                dispatcher.cancel_assignment(assignment, stop)
+            self._record_delivery(consumer, first, stop, redelivered)
+            budget -= stop - first
+            room -= size
+            if room <= 0 or count == MAX_RUNS_PER_ITERATION:
                 budget = 0
                 break
-        for (node, consumer), assigned_pieces in pieces.items():
-            self._outbox.messages.append((node, m.Deliver(self._group, consumer, assigned_pieces)))
-        return budget <= 0 or count == MAX_RUNS_PER_ITERATION
+        for (node, number), assigned_pieces in pieces.items():
+            self._outbox.messages.append((node, m.Deliver(self._group, number, assigned_pieces)))
+        return budget <= 0
 
     def _assign_gated(self, budget: int) -> Iterable[Assignment]:
         """Assign as many messages to consumers as the gate allows."""
@@ -176,14 +174,14 @@ class Deliveries:
                 key, 1, no_ack=get.no_ack, is_stopped=True, identity=get.identity
             )
             assignment = self._assign_get(consumer)
+            pieces: list[m.Piece] = []
             if assignment is None:
                 if self._may_get_succeed_soon():
                     self._requests.gets.append((node, get))
                     continue
-                pieces: list[m.Piece] = []
             else:
-                pieces = self._read_pieces(assignment)
-                self._record_delivery(assignment)
+                self._read_pieces(assignment, pieces)
+                self._record_delivery(*assignment)
                 if key not in self._dispatcher.attached:
                     self._dispatcher.attach(consumer)
             remaining = self._dispatcher.ready + self._publishes.uncommitted_count
@@ -205,51 +203,63 @@ class Deliveries:
         self._outbox.messages += [(node, message._replace(group=self._group)) for node, message in out]
         return has_more
 
-    def _read_pieces(self, assignment: Assignment, max_bytes: int = 1) -> list[m.Piece]:
-        """Read the messages of ``assignment``, stopping once ``max_bytes`` is reached."""
-        assigned_pieces: list[m.Piece] = []
-        consumer, first, end = assignment.consumer, assignment.first, assignment.end
-        while first < end and max_bytes > 0:
-            entry, base, size = self._state.locate(first)
-            stop = min(end, base + size)
-            ends, data = self._read(entry).view(first - base, stop - base)
-            if assignment.redelivered and self._state.counts and self._limits.settings.counts_deliveries:
-                ends, data = entries.map_headers(first, ends, data, self._add_delivery_count)
-            assigned_pieces.append((first, assignment.redelivered, ends, data))
-            self._dispatcher.grant(consumer, 0, -len(data))
-            max_bytes -= len(data)
-            first = stop
-        self.delivered += first - assignment.first
-        if assignment.redelivered:
-            self.redelivered += first - assignment.first
-        return assigned_pieces
+    def _read_pieces(
+        self, assignment: Assignment, pieces: list[m.Piece], max_bytes: int = 1
+    ) -> tuple[int, int]:
+        """Append the messages of ``assignment`` to ``pieces``, stopping once ``max_bytes`` is reached.
+
+        Return the position after the last message that was read, and the number of bytes.
+        """
+        consumer, position, end, redelivered = assignment
+        size = 0
+        while position < end and size < max_bytes:
+            entry, base, count = self._state.locate(position)
+            stop = min(end, base + count)
+            ends, data = self._read(entry).view(position - base, stop - base)
+            if redelivered and self._state.counts and self._limits.settings.counts_deliveries:
+                ends, data = entries.map_headers(position, ends, data, self._add_delivery_count)
+            pieces.append((position, redelivered, ends, data))
+            size += len(data)
+            position = stop
+        consumer.byte_credit -= size
+        if consumer.byte_credit <= 0:
+            self._dispatcher.consumers.update_credit(consumer)
+        return position, size
 
     def _add_delivery_count(self, position: int, header: bytes) -> bytes:
         count = self._state.counts.get(position)
         return with_delivery_count(header, count) if count else header
 
-    def _record_delivery(self, assignment: Assignment) -> None:
-        event = MessageEvent.REDELIVERED if assignment.redelivered else MessageEvent.DELIVERED
-        self._recorder.record_run(event, assignment.consumer.recipient, assignment.first, assignment.end)
+    def _record_delivery(self, consumer: ConsumerState, first: int, end: int, redelivered: bool) -> None:
+        self.delivered += end - first
+        if redelivered:
+            self.redelivered += end - first
+        event = MessageEvent.REDELIVERED if redelivered else MessageEvent.DELIVERED
+        self._recorder.record_run(event, consumer.recipient, first, end)
         if self._dispatcher.is_gated:
-            self._gate.record_delivery(assignment.first, assignment.end)
-            self._is_turn_of_gets = not assignment.consumer.is_stopped
+            self._gate.record_delivery(first, end)
+            self._is_turn_of_gets = not consumer.is_stopped
 
-    def advance_watermark(self, now: int) -> bool:
-        """Raise the delivery bound (watermark) if deliveries are about to reach it.
+    def advance_watermark(self, now: int, *, piggyback: bool) -> bool:
+        """Raise the delivery bound (watermark) if deliveries are about to reach it. Return whether to propose it.
 
-        Return whether it must be proposed.
+        With ``piggyback`` (other entries are being proposed), it is raised earlier, which saves a consensus round.
         """
+        margin = self._watermark_step // (2 if piggyback else 3)
+        # The cursor is expensive to find, and never beyond the end of the queue.
+        if self._proposed_watermark - self._state.next_position >= margin:
+            return False
         if self._dispatcher.is_gated and self._gate.paused:
             return False
-        cursor = self._dispatcher.cursor
+        if not (self._requests.gets or self._dispatcher.has_demand()):
+            return False
         # Only messages below the committed watermark are delivered. A later leader therefore knows which
         # messages may have been delivered, and marks them as redelivered unless a consumer still holds them.
-        is_near_watermark = self._proposed_watermark - cursor < self._watermark_step // 2
-        if is_near_watermark and (self._requests.gets or self._dispatcher.has_demand()):
-            self._proposed_watermark = cursor + self._next_step(now)
-            return True
-        return False
+        cursor = self._dispatcher.cursor
+        if self._proposed_watermark - cursor >= margin:
+            return False
+        self._proposed_watermark = cursor + self._next_step(now)
+        return True
 
     def watermark_entry(self) -> bytes:
         """Return the log entry that commits the current bound on deliverable messages (watermark)."""

@@ -64,6 +64,9 @@ class ExpiryAndLimits:
         record_event: Callable[[MessageEvent, None, Iterable[Run]], None],
     ) -> None:
         self.settings = DEFAULT_SETTINGS
+        self._is_bounded = False
+        self.admits_everything = True
+        """True if the messages in the queue have no influence on whether a publish is accepted."""
         self.pending_removals: list[tuple[SettleOutcome, list[Run]]] = []
         self.due = NEVER
         self.is_queue_expired = False
@@ -102,6 +105,8 @@ class ExpiryAndLimits:
     def configure(self, settings: QueueSettings) -> None:
         """Apply new queue settings."""
         self.settings = settings
+        self._is_bounded = settings.is_bounded
+        self.admits_everything = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher
         dispatcher.consumers.is_single_active = settings.single_active
         dispatcher.consumers.is_ranked = settings.ranks_consumers
@@ -145,7 +150,7 @@ class ExpiryAndLimits:
 
     def admit(self, batch: bytes) -> int | None:
         """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies."""
-        if not self.settings.rejects_publishes:
+        if self.admits_everything or not self.settings.rejects_publishes:
             return None
         count = entries.batch_identity(batch)[2]
         messages = sum(count for count, _ in (*self._incoming.values(), *self._admitted))
@@ -230,22 +235,28 @@ class ExpiryAndLimits:
         else:
             self._to_dead_letter.setdefault(outcome, []).extend(ranges)
 
-    def take_entries(self, stamp: int) -> Iterator[bytes]:
-        """Yield the pending dead-letter and retry entries."""
-        for outcome, ranges in self._to_dead_letter.items():
-            yield entries.encode_dead(outcome, stamp, ranges)
-        self._to_dead_letter.clear()
-        for attempt, positions in self._to_retry.items():
-            due = stamp + self.settings.backoff(attempt)
-            yield entries.encode_retry(due, to_runs(sorted(positions)))
-        self._to_retry.clear()
+    def take_entries(self, stamp: int) -> list[bytes]:
+        """Return the pending dead-letter and retry entries."""
+        payloads = []
+        if self._to_dead_letter or self._to_retry:
+            for outcome, ranges in self._to_dead_letter.items():
+                payloads.append(entries.encode_dead(outcome, stamp, ranges))
+            for attempt, positions in self._to_retry.items():
+                due = stamp + self.settings.backoff(attempt)
+                payloads.append(entries.encode_retry(due, to_runs(sorted(positions))))
+            self._to_dead_letter.clear()
+            self._to_retry.clear()
+        return payloads
 
     # -- committed entries ----------------------------------------------------------------------------
 
     def applied(self, index: int, result: object) -> None:
         """Start the dead-lettering, requeuing or retries that the committed entry at ``index`` calls for."""
         self._incoming.pop(index, None)
-        if isinstance(result, DeadLettersPending):
+        if isinstance(result, Enqueued):
+            if result.rejected and self._dead_letters_rejected_publishes:
+                self._rejected_batches.append((self._read(index), result.size))
+        elif isinstance(result, DeadLettersPending):
             self._dispatcher.on_committed(result.runs)
             self._pending_dead_letters.extend(result.positions)
         elif isinstance(result, Returned):
@@ -261,8 +272,6 @@ class ExpiryAndLimits:
                     heappush(self._scheduled_retries, (due, to_runs(positions)))
         elif isinstance(result, Postponed):
             heappush(self._scheduled_retries, (result.due, result.runs))
-        elif isinstance(result, Enqueued) and result.rejected and self._dead_letters_rejected_publishes:
-            self._rejected_batches.append((self._read(index), result.size))
 
     @property
     def _dead_letters_rejected_publishes(self) -> bool:
@@ -285,16 +294,15 @@ class ExpiryAndLimits:
         if self.may_exceed_limit and not self.awaits_requeues:
             self.may_exceed_limit = self.drops_head and self._has_dying_capacity and self._drop_excess()
 
-    def after_deliveries(self, done: bool, consumers: int) -> bool:
+    def after_deliveries(self, done: bool, count_consumers: Callable[[], int]) -> bool:
         """Drop expired and excess messages. Return whether work remains for another event loop iteration.
 
         ``done`` is true if every deliverable message was delivered in this event loop iteration.
         """
         dispatcher = self._dispatcher
-        self.due = min(
-            (heap[0][0] for heap in (self._scheduled_retries, self._deferred_dead_letters) if heap),
-            default=NEVER,
-        )
+        self.due = self._scheduled_retries[0][0] if self._scheduled_retries else NEVER
+        if self._deferred_dead_letters:
+            self.due = min(self.due, self._deferred_dead_letters[0][0])
         if self._now < self._dead_letters_paused_until:
             self.due = min(self.due, self._dead_letters_paused_until)
         if dispatcher.check_expiry is not None and self._has_dying_capacity:
@@ -314,11 +322,12 @@ class ExpiryAndLimits:
             self._drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
             has_more = True
-        if done and self.drops_head and self._has_dying_capacity:
+        if done and self._is_bounded and self.drops_head and self._has_dying_capacity:
             has_more |= self._drop_excess()
         if self.settings.stream:
             has_more |= self._apply_stream_retention()
-        self._check_queue_expiry(consumers)
+        if self.settings.expires is not None:
+            self._check_queue_expiry(self.settings.expires, count_consumers())
         return has_more
 
     def _apply_stream_retention(self) -> bool:
@@ -339,7 +348,7 @@ class ExpiryAndLimits:
     @property
     def drops_head(self) -> bool:
         """True if the queue has a length limit with ``drop-head`` overflow."""
-        return self.settings.is_bounded and self.settings.overflow is Overflow.DROP_HEAD
+        return self._is_bounded and self.settings.overflow is Overflow.DROP_HEAD
 
     @property
     def _has_dying_capacity(self) -> bool:
@@ -362,10 +371,7 @@ class ExpiryAndLimits:
             self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
         return bool(dropped)
 
-    def _check_queue_expiry(self, consumers: int) -> None:
-        expires = self.settings.expires
-        if expires is None:
-            return
+    def _check_queue_expiry(self, expires: int, consumers: int) -> None:
         if self._used or consumers:
             self._used_at = self._now
         self._used = bool(consumers)
@@ -442,7 +448,7 @@ class ExpiryAndLimits:
     @property
     def has_dead_letters(self) -> bool:
         """True if ``take_dead_letters`` would yield a message."""
-        return bool(self._rejected_batches) or self._can_send_dead_letters
+        return bool(self._rejected_batches or (self._pending_dead_letters and self._can_send_dead_letters))
 
     @property
     def _can_send_dead_letters(self) -> bool:

@@ -230,6 +230,15 @@ class QueueLeader:
     def out(self, value: list[tuple[int, m.Message]]) -> None:
         self._outbox.messages = value
 
+    def send_confirms(self) -> None:
+        """Add the confirms of the applied publishes to ``out`` without waiting for the next ``pump``."""
+        self._publishes.send_confirms()
+
+    def take_messages(self) -> list[tuple[int, m.Message]]:
+        """Remove and return ``out``."""
+        messages, self._outbox.messages = self._outbox.messages, []
+        return messages
+
     @property
     def exchange_deduplication(self) -> Callable[[], Mapping[str, DeduplicationRule]]:
         """A callback that returns the deduplication rules of the vhost's exchanges, by exchange name."""
@@ -381,53 +390,63 @@ class QueueLeader:
         ``now`` (ms) is stored with the messages. The caller proposes each payload and then calls
         ``proposed``. If Raft rejects a proposal, this object must be discarded.
         """
-        limits = self.limits
-        publishes = self._publishes.take_entries(now)
-        settlement_entries = self._settlements.take_return_entries(now)
-        settlement_entries += limits.take_entries(now)
-        others = list(self.compactor.take_entries()) if self.compactor.is_active else []
-        if self._deliveries.advance_watermark(now):
-            others.append(self._deliveries.watermark_entry())
-        if (gate := self.gate.take_entry()) is not None:
-            others.append(gate)
-        if (close := self._commands.take_close_entry()) is not None:
-            others.append(close)
-        if self.leadership.needs_entry and not (publishes or settlement_entries or others):
-            # Any committed entry confirms leadership. Repeating the watermark changes no state.
-            others.append(self._deliveries.watermark_entry())
-        for outcome, ranges in limits.pending_removals:
-            self._settlements.add(outcome, ranges)
-        limits.pending_removals.clear()
+        limits, settlements, outbox, requests = self.limits, self._settlements, self._outbox, self._requests
+        publishes = self._publishes.take_entries(now) if self._publishes.batches else []
+        settlement_entries = limits.take_entries(now)
+        if settlements.failed_deliveries:
+            settlement_entries[:0] = settlements.take_return_entries(now)
+        others = self._take_other_entries(now, piggyback=bool(publishes or settlement_entries))
+        if limits.pending_removals:
+            for outcome, ranges in limits.pending_removals:
+                settlements.add(outcome, ranges)
+            limits.pending_removals.clear()
         # A deduplication key may be reused as soon as its message is settled, so settlements go first.
         deduplicates = bool(publishes) and limits.settings.deduplication is not None
-        if deduplicates or self._settlements.is_due(
-            now, piggyback=bool(publishes or settlement_entries or others), is_urgent=self._waits_for_acks()
+        if settlements.pending and (
+            deduplicates
+            or settlements.is_due(
+                now,
+                piggyback=bool(publishes or settlement_entries or others),
+                is_urgent=self.dispatcher.groups is not None and self._waits_for_acks(),
+            )
         ):
-            settlement_entries[:0] = self._settlements.take_entries()
-        first = settlement_entries if deduplicates else []
-        self._entries_before_publishes = len(first)
-        payloads = (
-            [*settlement_entries, *publishes, *others]
-            if first
-            else [*publishes, *settlement_entries, *others]
-        )
-        proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = [(payload, []) for payload in payloads]
-        if not self._settlements.pending:
-            self._outbox.schedule_settlement_replies(proposals, self.state.applied)
+            settlement_entries[:0] = settlements.take_entries()
+        self._entries_before_publishes = len(settlement_entries) if deduplicates else 0
+        payloads = settlement_entries + publishes if deduplicates else publishes + settlement_entries
+        proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = []
+        if payloads or others:
+            proposals = [(payload, []) for payload in payloads + others]
+        if not settlements.pending:
+            if outbox.settled_to or outbox.after_settlement:
+                outbox.schedule_settlement_replies(proposals, self.state.applied)
             # The journal goes last, so that the events in it are committed no later than it is.
             journal = self.recorder.take(now, piggyback=bool(proposals))
             if journal is not None:
                 proposals.append((journal, []))
-            if self._requests.after_settlements and proposals:
-                self._requests.defer_until_settled(proposals[-1][1])
-        if self._requests.after_publishes and self._publishes.uncommitted_count:
-            self._requests.defer_until_committed(proposals)
+            if requests.after_settlements and proposals:
+                requests.defer_until_settled(proposals[-1][1])
+        if requests.after_publishes and self._publishes.uncommitted_count:
+            requests.defer_until_committed(proposals)
         return proposals
+
+    def _take_other_entries(self, now: int, *, piggyback: bool) -> list[bytes]:
+        """Return the entries that neither add nor remove messages."""
+        others = list(self.compactor.take_entries()) if self.compactor.is_active else []
+        if self._deliveries.advance_watermark(now, piggyback=piggyback):
+            others.append(self._deliveries.watermark_entry())
+        if (gate := self.gate.take_entry()) is not None:
+            others.append(gate)
+        if self._commands.closed and (close := self._commands.take_close_entry()) is not None:
+            others.append(close)
+        if self.leadership.is_requested and self.leadership.needs_entry and not (piggyback or others):
+            # Any committed entry confirms leadership. Repeating the watermark changes no state.
+            others.append(self._deliveries.watermark_entry())
+        return others
 
     def _waits_for_acks(self) -> bool:
         """Return whether a client is idle until a committed ack releases the next message of a group."""
         dispatcher = self.dispatcher
-        return dispatcher.groups is not None and bool(
+        return bool(
             self._requests.after_settlements or (dispatcher.has_blocked_groups and dispatcher.has_demand())
         )
 
@@ -445,7 +464,7 @@ class QueueLeader:
     def applied(self, index: int, result: object) -> None:
         """Handle the ``result`` of ``QueueState.apply`` for the entry at ``index``."""
         self.leadership.applied(index)
-        if isinstance(result, Enqueued | OutOfOrder):
+        if isinstance(result, (Enqueued, OutOfOrder)):
             self._publishes.applied(result)
         elif isinstance(result, SettledRuns):
             self.dispatcher.on_committed(result.runs, result.body_bytes)
@@ -489,72 +508,84 @@ class QueueLeader:
         )
         return bool(waiting) or (dispatcher.ready > 0 and dispatcher.has_demand())
 
+    def _count_users(self) -> int:
+        """Count the consumers, and the unreachable nodes that may have some."""
+        attachments = self._attachments
+        return attachments.consumer_count + len(attachments.absent_nodes) + len(attachments.unreported_nodes)
+
     def pump(self, now: int = 0, suspicion_count: int = 0) -> bool:
         """Send confirms, deliver messages and serve requests. Return whether work remains.
 
         ``now`` is in milliseconds. ``suspicion_count`` is the current ``Multi.suspicion_count``.
         """
-        self.leadership.suspicion_count = suspicion_count
-        is_gated = self.dispatcher.is_gated = self.gate.update(self.limits.settings.gate, now)
-        deadline = self._commands.take_close_deadline(now)
+        dispatcher, limits, requests, commands = self.dispatcher, self.limits, self._requests, self._commands
+        attachments, leadership = self._attachments, self.leadership
+        leadership.suspicion_count = suspicion_count
+        is_gated = dispatcher.is_gated = self.gate.update(limits.settings.gate, now)
+        deadline = commands.take_close_deadline(now)
         self._publishes.send_confirms()
-        if self._requests.after_publishes and not self._publishes.uncommitted_count:
-            late, self._requests.after_publishes = self._requests.after_publishes, []
-            self._requests.release(list(late))
+        if requests.after_publishes and not self._publishes.uncommitted_count:
+            late, requests.after_publishes = requests.after_publishes, []
+            requests.release(list(late))
         # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
         if (
-            self._attachments.admissions
-            and not self._attachments.awaited_nodes
+            attachments.admissions
+            and not attachments.awaited_nodes
             and self.confirm_leadership(suspicion_count)
         ):
-            self._attachments.send_admissions()
-        if self._process_backlog():
+            attachments.send_admissions()
+        if self._backlog and self._process_backlog():
             return True
         # Until every node has reported its unacked messages, a delivery could go to a second consumer.
-        if self._attachments.awaited_nodes:
+        if attachments.awaited_nodes:
             return False
         # Requeued messages go before newer ones, and purged messages must not be delivered.
-        if self._settlements.process_returns() or self._commands.process_purges():
+        if self._settlements.pending_returns and self._settlements.process_returns():
             return True
-        dispatcher = self.dispatcher
+        if commands.purges and commands.process_purges():
+            return True
         if dispatcher.groups is not None:
             dispatcher.groups.start_iteration(dispatcher.is_out_of_time)
-        if self._requests.after_settlements and not (
-            dispatcher.settling or self._publishes.uncommitted_count
-        ):
-            self._requests.release_after_settlements()
-        self.limits.before_deliveries(now)
-        if self._needs_leadership_check() and not self.confirm_leadership(suspicion_count):
+        if requests.after_settlements and not (dispatcher.settling or self._publishes.uncommitted_count):
+            requests.release_after_settlements()
+        limits.before_deliveries(now)
+        if not leadership.is_confirmed and self._needs_leadership_check():
+            leadership.is_requested = True
             return False
-        awaits_requeues = self.limits.awaits_requeues
-        has_more = not awaits_requeues and dispatcher.has_demand() and self._deliveries.serve_consumers()
-        # Messages that the gate withholds expire and overflow like those of a queue without consumers.
-        is_withheld = is_gated and not self.gate.allowance
-        done = (
-            not has_more
-            and not awaits_requeues
-            and not dispatcher.is_searching
-            and (is_withheld or not (dispatcher.has_demand() and dispatcher.is_blocked_by_watermark()))
-        )
-        has_more |= self.limits.after_deliveries(
-            done,
-            self._attachments.consumer_count
-            + len(self._attachments.absent_nodes)
-            + len(self._attachments.unreported_nodes),
-        )
-        if self.limits.is_queue_expired:
+        awaits_requeues = limits.awaits_requeues
+        has_more, done = (False, False) if awaits_requeues else self._serve_consumers()
+        has_more |= limits.after_deliveries(done, self._count_users)
+        if limits.is_queue_expired:
             self.close(Reason.EXPIRED)
-        if self._requests.gets and not awaits_requeues:
+        if requests.gets and not awaits_requeues:
             self._deliveries.serve_gets()
         if is_gated and not awaits_requeues:
-            has_demand = dispatcher.has_demand() or bool(self._requests.gets)
+            has_demand = dispatcher.has_demand() or bool(requests.gets)
             self.gate.finish(
                 has_backlog=dispatcher.ready > 0, has_demand=has_demand, delayed_count=len(dispatcher.parked)
             )
         if self.readers:
             has_more |= self._deliveries.serve_readers()
-        if self._requests.commands:
-            self._commands.serve(now, deadline)
+        if requests.commands:
+            commands.serve(now, deadline)
+            has_more |= commands.process_purges()
         return (
-            self._commands.process_purges() or has_more or bool(dispatcher.expired) or dispatcher.is_searching
+            has_more
+            or bool(dispatcher.expired)
+            or (dispatcher.groups is not None and dispatcher.is_searching)
         )
+
+    def _serve_consumers(self) -> tuple[bool, bool]:
+        """Deliver to consumers. Return whether work remains, and whether all deliverable messages are delivered."""
+        dispatcher = self.dispatcher
+        ready = dispatcher.ready
+        if dispatcher.groups is None and not ready:
+            return False, True
+        if dispatcher.has_demand() and self._deliveries.serve_consumers(ready):
+            return True, False
+        if dispatcher.groups is not None and dispatcher.is_searching:
+            return False, False
+        # Messages that the gate withholds expire and overflow like those of a queue without consumers.
+        is_withheld = dispatcher.is_gated and not self.gate.allowance
+        is_waiting = self.state.watermark < self.state.next_position and dispatcher.has_demand()
+        return False, is_withheld or not (is_waiting and dispatcher.is_blocked_by_watermark())

@@ -20,14 +20,21 @@ from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.consumers import WINDOW_BYTES
 from brokers.engine.core.queue.empty_check import EmptyCheck
 from brokers.engine.core.queue.intervals import to_runs
+from brokers.engine.core.queue.settings import QueueSettings
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.stream import OFFSET_ARGUMENT, Start, StreamFilter, parse_offset
 
 MAX_BATCH_BYTES = 512 * 1024
 MAX_BATCH_MESSAGES = 4096
 """A batch is closed when it reaches either limit."""
+FLAGS_OFFSET = 12
+"""The offset of the first octet of property flags in a content header."""
 WINDOW_MESSAGES = 1024
 """Maximum number of messages in transit to a consumer that has no prefetch limit."""
+MAX_DELAYED_ACKS = 128
+"""Maximum number of one consumer's acks that wait for ``QueueLink.release_acks``."""
+
+_ACK = Outcome.ACK
 
 
 class Publisher(Protocol):
@@ -139,6 +146,7 @@ class QueueLink:
         supports_prepare: Returns False for a node whose version predates ``Prepare``.
         admit: Called before each delivery. It may close the consumer's channel, or return False to make the
             link hold its deliveries until ``resume_deliveries``.
+        schedule_acks: Schedules a call of ``release_acks`` within a few milliseconds (see ``delays_acks``).
     """
 
     def __init__(
@@ -154,6 +162,7 @@ class QueueLink:
         identify: Callable[[Consumer], bytes] = lambda consumer: b"",
         supports_prepare: Callable[[int], bool] = lambda node: True,
         admit: Callable[[Consumer], bool] = lambda consumer: True,
+        schedule_acks: Callable[[QueueLink], None] = lambda link: link.release_acks(),
     ) -> None:
         self.group = group
         self.name = name
@@ -175,6 +184,11 @@ class QueueLink:
 
         Set if a deduplication key may be reused once its message is settled.
         """
+        self.delays_acks = False
+        """True if acks may be collected for a few milliseconds while their consumer has enough credit left.
+
+        The leader then processes one message instead of one for each ack.
+        """
         self.samplers: list[Sampler] = []
         """The live tails of the queue. They see each batch once, even if it is resent to a new leader."""
         self._origin = origin
@@ -185,7 +199,10 @@ class QueueLink:
         self._identify = identify
         self._supports_prepare = supports_prepare
         self._admit = admit
-        self._held_messages: deque[tuple[int, m.Message]] = deque()
+        self._schedule_acks = schedule_acks
+        self._has_scheduled_acks = False
+        self._are_settlements_due = False
+        self.held_messages: deque[tuple[int, m.Message]] = deque()
         """Deliveries that the ``admit`` callback has not allowed yet, and messages that must not overtake them.
 
         To the leader they are still in transit, so its credit bounds them and none of them is settled.
@@ -194,6 +211,9 @@ class QueueLink:
         self._ends: list[int] = []
         self._parts: list[bytes] = []
         self._size = 0
+        self._body_bytes = 0
+        self._flags = 0
+        """The union of the first octets of the batch's property flags, so that the leader need not parse them."""
         self._confirms: list[ConfirmRange] = []
         self._serial = 0
         self._sent_serial = 0
@@ -219,13 +239,21 @@ class QueueLink:
         self._limit_callbacks: dict[int, Callable[[], None]] = {}
         """Callbacks that wait for the leader to apply a prefetch limit, by request number."""
 
+    def configure(self, settings: QueueSettings) -> None:
+        """Apply the queue's settings."""
+        self.settles_first = settings.deduplication is not None
+        self.delays_acks = settings.is_independent_of_acks
+
     # -- publishing -----------------------------------------------------------------------------------
 
     def add(self, sink: ConfirmSink | None, tag: int, route: bytes, header: bytes, body: bytes) -> None:
         """Add a message to the current batch. ``sink`` gets a confirm for ``tag`` after the commit."""
-        prefix = entries.message_prefix(route, header)
-        self._parts += (prefix, route, header, body)
-        self._size += len(prefix) + len(route) + len(header) + len(body)
+        route_size, header_size, body_size = len(route), len(header), len(body)
+        self._parts += (entries.pack_prefix(route_size, header_size), route, header, body)
+        self._size += entries.MESSAGE_PREFIX + route_size + header_size + body_size
+        self._body_bytes += body_size
+        if header_size > FLAGS_OFFSET:
+            self._flags |= header[FLAGS_OFFSET]
         self._ends.append(self._size)
         confirms = self._confirms
         if sink is not None:
@@ -247,24 +275,21 @@ class QueueLink:
         for sampler in self.samplers:
             for message in zip(parts[1::4], parts[2::4], parts[3::4], strict=True):
                 sampler.offer(*message)
-        flags = 0
-        # Combine the first octet of property flags of all headers, so that the leader need not parse them.
-        for octet in {header[12:13] for header in parts[2::4]}:
-            flags |= int.from_bytes(octet, "big") << 8
-        bodies = sum(map(len, parts[3::4]))
         # Keep a large final body separate to avoid copying it.
         rest = parts.pop() if len(parts[-1]) >= MAX_BATCH_BYTES else b""
-        batch = entries.encode_batch(self._origin, self._serial, self._ends, parts, flags, bodies)
+        batch = entries.encode_batch(
+            self._origin, self._serial, self._ends, parts, self._flags << 8, self._body_bytes
+        )
         self.published += len(self._ends)
-        publish = m.Publish(self.group, batch, rest)
-        self._load.bytes += publish.size
+        publish, size = m.Publish(self.group, batch, rest), len(batch) + len(rest)
+        self._load.bytes += size
         self._load.links[self] = None
-        self.backlog_bytes += publish.size
+        self.backlog_bytes += size
         self._unconfirmed_batches.append((self._serial, publish, self._confirms))
         self._ends = []
         self._parts = []
         self._confirms = []
-        self._size = 0
+        self._size = self._body_bytes = self._flags = 0
         if self._sent_serial == self._serial - 1 and self.leader is not None:
             self._send_batch(self.leader, self._serial, publish)
 
@@ -397,14 +422,28 @@ class QueueLink:
             self._credit_reader(_consumer_number(consumer), len(positions))
             return
         key = (_consumer_number(consumer), outcome)
-        pending = self._pending_settlements.get(key)
-        if pending is None:
-            self._pending_settlements[key] = list(positions)
-        else:
-            pending.extend(positions)
-        if not self._dirty:
-            self._dirty = True
-            self._schedule_flush(self)
+        pending = self._pending_settlements.setdefault(key, [])
+        pending += positions
+        if not (outcome is _ACK and self.delays_acks and _can_acks_wait(consumer, len(pending))):
+            self._are_settlements_due = True
+            if not self._dirty:
+                self._dirty = True
+                self._schedule_flush(self)
+        elif not self._has_scheduled_acks:
+            self._has_scheduled_acks = True
+            self._schedule_acks(self)
+
+    def release_acks(self) -> None:
+        """Send the delayed acks with the next ``flush``."""
+        self._has_scheduled_acks = False
+        self._expedite_settlements()
+
+    def _expedite_settlements(self) -> None:
+        if self._pending_settlements:
+            self._are_settlements_due = True
+            if not self._dirty:
+                self._dirty = True
+                self._schedule_flush(self)
 
     def _credit_reader(self, number: int, settled: int) -> None:
         """Return credit for messages that a stream reader has settled. They stay in the queue."""
@@ -420,8 +459,7 @@ class QueueLink:
         number = _consumer_number(holder)
         request = m.Get(self.group, number, no_ack, self._identify(holder))
         self._gets[number] = (request, holder, done)
-        if self._dirty:
-            self._send_buffered()  # The get must see earlier publishes.
+        self._send_buffered()  # The get must see earlier publishes.
         self._send_to_leader(request)
 
     def cancel_get(self, holder: Consumer) -> None:
@@ -502,11 +540,15 @@ class QueueLink:
 
         Call once per event loop iteration.
         """
-        self._send_buffered()
+        self._send_buffered(with_settlements=self._are_settlements_due)
         if self._limit_callbacks and self.leader is None:
             self._complete_limit_callbacks()
-        if self.has_unsent_batches:
+        if self._sent_serial < self._serial:
             self._send_pending_batches()
+        if self._drained:
+            self._send_credit()
+
+    def _send_credit(self) -> None:
         for number, linked in list(self._drained.items()):
             if self._consumers.get(number) is not linked:
                 del self._drained[number]
@@ -515,7 +557,7 @@ class QueueLink:
                 self._send_to_leader(m.Credit(self.group, number, linked.drained, linked.drained_bytes))
                 linked.drained = linked.drained_bytes = 0
 
-    def _send_buffered(self) -> None:
+    def _send_buffered(self, *, with_settlements: bool = True) -> None:
         self._dirty = False
         if self._pending_settlements and self.settles_first:
             self._send_settlements()
@@ -524,14 +566,14 @@ class QueueLink:
         if self.crashed or self._deleted:
             # A transaction can publish to a queue that was deleted after the message was routed.
             self._end_unconfirmed()
-        if self._pending_settlements:
+        if with_settlements and self._pending_settlements:
             self._send_settlements()
 
     def _send_settlements(self) -> None:
         settling, self._pending_settlements = self._pending_settlements, {}
+        self._are_settlements_due = False
         for (number, outcome), positions in settling.items():
-            positions.sort()
-            settled = to_runs(positions)
+            settled = _sorted_runs(positions)
             for start in range(0, len(settled), m.MAX_RUNS):
                 self._settle_number += 1
                 part = settled[start : start + m.MAX_RUNS]
@@ -549,19 +591,15 @@ class QueueLink:
 
     def receive(self, node: int, message: m.Message) -> None:
         """Handle a message from the current or a former leader on ``node``."""
-        if self._follows_deliveries(message) if self._held_messages else not self._is_admitted(message):
-            self._held_messages.append((node, message))
+        if self._follows_deliveries(message) if self.held_messages else not self._is_admitted(message):
+            self.held_messages.append((node, message))
         else:
             self._handlers[type(message)](self, node, message)
 
-    @property
-    def holds_deliveries(self) -> bool:
-        return bool(self._held_messages)
-
     def resume_deliveries(self) -> None:
         """Send the deliveries that were held back to their consumers, in order, as far as ``admit`` allows now."""
-        while self._held_messages and self._is_admitted(self._held_messages[0][1]):
-            node, message = self._held_messages.popleft()
+        while self.held_messages and self._is_admitted(self.held_messages[0][1]):
+            node, message = self.held_messages.popleft()
             self._handlers[type(message)](self, node, message)
 
     def _is_admitted(self, message: m.Message) -> bool:
@@ -581,7 +619,7 @@ class QueueLink:
         if message.term < self.term:
             return
         # Held-back deliveries are not reported as unacked, so the leader sends them again, as if lost in transit.
-        self._held_messages.clear()
+        self.held_messages.clear()
         self._send_buffered()
         self.leader = node
         self.crashed = False
@@ -617,12 +655,13 @@ class QueueLink:
         waiting = self._unconfirmed_batches
         while waiting and waiting[0][0] <= message.serial:
             serial, publish, confirms = waiting.popleft()
-            self._load.bytes -= publish.size
-            self.backlog_bytes -= publish.size
+            size = publish.size
+            self._load.bytes -= size
+            self.backlog_bytes -= size
             self.committed_batches += 1
             if not waiting:
                 del self._load.links[self]
-            accepted = self._accepted_counts.pop(serial, entries.batch_identity(publish.batch)[2])
+            accepted = self._accepted_counts.pop(serial, MAX_BATCH_MESSAGES)
             for confirm in confirms:
                 sink, first, last = confirm.sink, confirm.first, confirm.last
                 if sink is None:
@@ -689,11 +728,13 @@ class QueueLink:
             self._return_unwanted(message)
             return
         batch = _split_deliveries(message.pieces)
+        consumer = linked.consumer
         if linked.start is not None:
             linked.start = (Start.POSITION, batch[-1][0] + 1)
         if linked.windowed:
             linked.drained += len(batch)
-        linked.drained_bytes += sum(len(data) for _, _, _, data in message.pieces)
+        for _, _, _, data in message.pieces:
+            linked.drained_bytes += len(data)
         if linked.drained >= WINDOW_MESSAGES // 4 or linked.drained_bytes >= WINDOW_BYTES // 4:
             self._drained[message.consumer] = linked
             if not self._dirty:
@@ -704,7 +745,11 @@ class QueueLink:
             self._credit_reader(message.consumer, len(batch) - len(matching))
             batch = matching
         if batch:
-            linked.consumer.deliver(batch)
+            consumer.deliver(batch)
+        if self._has_scheduled_acks:
+            delayed = self._pending_settlements.get((message.consumer, _ACK))
+            if delayed and not _can_acks_wait(consumer, len(delayed)):
+                self._expedite_settlements()
 
     def _return_unwanted(self, message: m.Deliver | m.GetResponse) -> None:
         # The consumer was canceled or released, or its get timed out, while these were in transit.
@@ -774,7 +819,7 @@ class QueueLink:
         self._end_unconfirmed()
         active = [linked for linked in self._consumers.values() if not linked.holder]
         self._consumers.clear()
-        self._held_messages.clear()
+        self.held_messages.clear()
         self.holders.clear()
         for linked in active:
             if linked.on_attached is not None:
@@ -804,6 +849,16 @@ class QueueLink:
     }
 
 
+def _can_acks_wait(consumer: Consumer, count: int) -> bool:
+    """Return whether the leader can keep delivering to ``consumer`` as usual without its last ``count`` acks."""
+    # With arguments such as a priority, the exact credit decides which consumer gets a message.
+    if consumer.granted_credit is not None or consumer.is_get_holder or consumer.arguments:
+        return False
+    return count < MAX_DELAYED_ACKS and (
+        not consumer.prefetch or 2 * (consumer.unsettled + count) <= consumer.prefetch
+    )
+
+
 def _priority(consumer: Consumer) -> int:
     """Return ``x-priority``, clamped to the signed 16-bit range of the wire format."""
     priority = consumer.arguments.get("x-priority", 0)
@@ -822,3 +877,11 @@ def _split_deliveries(pieces: Sequence[m.Piece]) -> list[Delivery]:
         for position, (route, header, body) in enumerate(entries.split_messages(ends, data), first):
             batch.append((position, redelivered, route, header, body))
     return batch
+
+
+def _sorted_runs(positions: list[int]) -> list[entries.Run]:
+    """Return the ranges of ``positions``, which is sorted in place."""
+    positions.sort()
+    if positions and positions[-1] - positions[0] + 1 == len(positions) == len(set(positions)):
+        return [(positions[0], positions[-1] + 1)]
+    return to_runs(positions)

@@ -19,6 +19,8 @@ class Outbox:
         """Messages that are ready to send, in order."""
         self.after_settlement: list[tuple[int, m.Message]] = []
         """Replies that wait until all pending settlements are committed."""
+        self.settled_to: dict[int, m.SettledTo] = {}
+        """The reply to each node's latest settlement, which waits likewise and covers its earlier ones."""
         self.on_commit: dict[int, list[tuple[int, m.Message]]] = {}
         """Replies to send and requests to serve once the entry at a log index is committed."""
         self.last_index = 0
@@ -28,6 +30,8 @@ class Outbox:
         self, proposals: list[tuple[bytes, list[tuple[int, m.Message]]]], applied: int
     ) -> None:
         """Hold the replies to acks and rejects until the last pending log entry, if any, is committed."""
+        self.after_settlement[:0] = self.settled_to.items()
+        self.settled_to.clear()
         if proposals:
             proposals[-1][1].extend(self.after_settlement)
         elif self.last_index > applied and self.after_settlement:
@@ -38,6 +42,7 @@ class Outbox:
 
     def drop_node(self, node: int) -> None:
         """Drop the deferred replies for ``node``."""
+        self.settled_to.pop(node, None)
         self.after_settlement = [reply for reply in self.after_settlement if reply[0] != node]
         for index, replies in self.on_commit.items():
             self.on_commit[index] = [reply for reply in replies if reply[0] != node]

@@ -40,13 +40,14 @@ class Publishes:
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
         self._accepted_serials = dict(state.origins)
         self._origin_nodes: dict[int, int] = {}
-        self._batches: deque[bytes] = deque()
+        self.batches: deque[bytes] = deque()
+        """The accepted batches that are not proposed yet."""
         self._inspections: deque[tuple[list[DeduplicationKey], bool]] = deque()
-        """For each batch in ``_batches``, its deduplication keys and whether it has a high-priority message."""
+        """For each batch in ``batches``, its deduplication keys and whether it has a high-priority message."""
         self.has_seen_high_priority = False
         """True once this leader has accepted a high-priority message for a quorum queue."""
         self._uncommitted_sizes: deque[int] = deque()
-        """The message count of each accepted but unapplied batch, including those in ``_batches``."""
+        """The message count of each accepted but unapplied batch, including those in ``batches``."""
         self.uncommitted_count = 0
         """The sum of ``_uncommitted_sizes``."""
         self._serials_to_confirm: dict[int, int] = {}
@@ -57,21 +58,21 @@ class Publishes:
         Only the sender's next batch number is accepted; offer any other batch again later. No confirm is sent, so
         watch ``QueueState.origins`` for the commit.
         """
-        origin, serial, _ = entries.batch_identity(batch)
+        origin, serial, count = entries.batch_identity(batch)
         accepted = self._accepted_serials.get(origin, 0)
         if serial == accepted + 1 and is_open:
-            self._accept(batch)
+            self._accept(batch, origin, serial, count)
         return serial <= self._accepted_serials.get(origin, 0)
 
     def on_publish(self, node: int, message: m.Publish) -> None:
-        origin, serial, _ = entries.batch_identity(message.batch)
+        origin, serial, count = entries.batch_identity(message.batch)
         self._origin_nodes[origin] = node
         accepted = self._accepted_serials.get(origin, 0)
         # A link resends unconfirmed batches to each new leader. Serials ensure that each is accepted only
         # once. A duplicate of an accepted but unapplied batch needs no reply: it is confirmed when the
         # original is applied.
         if serial == accepted + 1:
-            self._accept(message.batch + message.rest)
+            self._accept(message.batch + message.rest, origin, serial, count)
         elif serial <= self._state.origins.get(origin, 0):
             for truncated_serial, accepted_count in self._state.accepted_counts.get(origin, {}).items():
                 if truncated_serial >= serial:
@@ -82,10 +83,9 @@ class Publishes:
         elif origin not in self._accepted_serials:
             self._outbox.messages.append((node, m.UnknownOrigin(self._group, origin)))
 
-    def _accept(self, batch: bytes) -> None:
-        origin, serial, count = entries.batch_identity(batch)
+    def _accept(self, batch: bytes, origin: int, serial: int, count: int) -> None:
         self._accepted_serials[origin] = serial
-        self._batches.append(batch)
+        self.batches.append(batch)
         is_high = self._limits.settings.has_priority_tiers and has_high_priority(batch)
         self.has_seen_high_priority |= is_high
         self._inspections.append((self._deduplication_keys(batch), is_high))
@@ -107,12 +107,12 @@ class Publishes:
 
     def take_entries(self, now: int) -> list[bytes]:
         """Return one log entry for each batch that was accepted since the last call."""
-        return [self._take_entry(now) for _ in range(len(self._batches))]
+        return [self._take_entry(now) for _ in range(len(self.batches))]
 
     def _take_entry(self, now: int) -> bytes:
-        accepted_count = self._limits.admit(self._batches[0])
+        accepted_count = self._limits.admit(self.batches[0])
         keys, is_high = self._inspections.popleft()
-        return entries.encode_publish(now, self._batches.popleft(), accepted_count, keys, is_high)
+        return entries.encode_publish(now, self.batches.popleft(), accepted_count, keys, is_high)
 
     def applied(self, result: Enqueued | OutOfOrder) -> None:
         """Handle the result of applying the oldest uncommitted batch."""
@@ -126,7 +126,8 @@ class Publishes:
                     self._outbox.messages.append(
                         (node, m.BatchTruncated(self._group, result.serial, result.size))
                     )
-            self._record_duplicates(result)
+            if self._state.keys:
+                self._record_duplicates(result)
         else:
             self._forget_origin(result.origin)
 
@@ -156,8 +157,6 @@ class Publishes:
     def _record_duplicates(self, published: Enqueued) -> None:
         """Record the messages of a batch that were dropped as duplicates."""
         state = self._state
-        if not state.keys:
-            return
         first, end = published.base, published.base + published.size
         for low, high in (*state.settled.gaps(first, end), (end, end)):
             if first < low:

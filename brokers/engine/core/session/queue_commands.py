@@ -59,7 +59,7 @@ class QueueCommands:
         """
         self._pending_close_reason: Reason | None = None
         self.close_deadline = NEVER
-        self._purges: deque[tuple[int, int, int, int]] = deque()
+        self.purges: deque[tuple[int, int, int, int]] = deque()
         """``(node, request number, end position, messages purged so far)`` for each purge in progress."""
         self._prepared: dict[tuple[int, int], tuple[int, int]] = {}
         """The queue's end position and the time (ms) of each ``Prepare``, by node and request number."""
@@ -110,12 +110,12 @@ class QueueCommands:
             self._outbox.messages.append((node, response))
             return
         end, _ = self._prepared.pop((node, message.request), (self._state.next_position, 0))
-        self._purges.append((node, message.request, end, 0))
+        self.purges.append((node, message.request, end, 0))
 
     def process_purges(self) -> bool:
         """Continue the purges in progress. Return whether work remains for another event loop iteration."""
-        while self._purges:
-            node, request, end, count = self._purges.popleft()
+        while self.purges:
+            node, request, end, count = self.purges.popleft()
             dispatcher = self._dispatcher
             dropped: list[Run] = []
             while (run := dispatcher.drop_next(end)) is not None:
@@ -129,7 +129,7 @@ class QueueCommands:
                 self._recorder.record(MessageEvent.PURGED, None, dropped)
                 count += sum(stop - first for first, stop in dropped)
             if run is not None:
-                self._purges.appendleft((node, request, end, count))
+                self.purges.appendleft((node, request, end, count))
                 return True
             if node != NO_NODE:
                 self._outbox.after_settlement.append(
@@ -194,9 +194,9 @@ class QueueCommands:
 
     def drop_node(self, node: int) -> None:
         """Drop the purges and ``Prepare`` requests that ``node`` sent before it reconnected."""
-        self._purges = deque(purge for purge in self._purges if purge[0] != node or purge[3])
-        for position, (owner, _, end, count) in enumerate(list(self._purges)):
+        self.purges = deque(purge for purge in self.purges if purge[0] != node or purge[3])
+        for position, (owner, _, end, count) in enumerate(list(self.purges)):
             # A purge that has begun must finish, because its bytes are already accounted for.
             if owner == node:
-                self._purges[position] = (NO_NODE, 0, end, count)
+                self.purges[position] = (NO_NODE, 0, end, count)
         self._prepared = {key: value for key, value in self._prepared.items() if key[0] != node}

@@ -118,6 +118,7 @@ class Coalescer:
         """``[low, high)`` covers the positions of all events, including the missed ones."""
         self.missed = 0
         """Number of message events that were dropped because the limit was reached."""
+        self.is_full = False
         self._done: list[tuple[Key, int, int, int, int]] = []
         """Message ranges that can no longer be extended, as ``(key, time, first, count, stride)``."""
         self._open: dict[Key, list[int]] = {}
@@ -153,12 +154,13 @@ class Coalescer:
             self.low, self.high = first, end
         else:
             self.low, self.high = min(self.low, first), max(self.high, end)
-        if len(self) >= MAX_RECORDS:
+        if self.is_full:
             self.missed += end - first
             return
         if run is not None:
             self._done.append((key, run[0], run[1], run[3], run[4]))
         self._open[key] = [at, first, end - 1, end - first, 1]
+        self.is_full = len(self._done) + len(self._open) >= MAX_RECORDS
 
     def items(self) -> Iterator[tuple[Key, int, int, int, int]]:
         """Return the recorded delivery events as ``(key, time, first position, count, stride)``, oldest first.
@@ -229,6 +231,8 @@ class Recorder:
         self._coalescer = unjournaled.coalescer if unjournaled is not None else Coalescer()
         if unjournaled is not None:
             unjournaled.coalescer = Coalescer()
+        self.due: int | None = None
+        """The time at which the next journal entry is due, or None if none is."""
         self._first_event_at = -1
         """Time of the oldest event that is in no journal yet, or -1."""
         self._last_journal_at = 0
@@ -236,27 +240,23 @@ class Recorder:
     def record(self, event: MessageEvent, recipient: Recipient | None, ranges: Iterable[Run]) -> None:
         """Record an event, such as a delivery or an ack, for the messages in ``ranges``."""
         if self.enabled:
-            self._unstamped_events += [(event, recipient, first, end) for first, end in ranges]
+            for first, end in ranges:
+                self._unstamped_events.append((event, recipient, first, end))
 
     def record_run(self, event: MessageEvent, recipient: Recipient | None, first: int, end: int) -> None:
         """Record an event for the messages at positions ``[first, end)``."""
         if self.enabled:
             self._unstamped_events.append((event, recipient, first, end))
 
-    @property
-    def due(self) -> int | None:
-        """The time at which the next delivery journal entry is due, or None if none is."""
+    def _update_due(self) -> None:
         if self.in_flight is not None or self._first_event_at < 0:
-            return None
-        if len(self._coalescer) >= MAX_RECORDS:
-            return max(
-                self._first_event_at,
-                min(
-                    self._first_event_at + JOURNAL_INTERVAL_MS,
-                    self._last_journal_at + FULL_JOURNAL_INTERVAL_MS,
-                ),
+            self.due = None
+            return
+        self.due = self._first_event_at + JOURNAL_INTERVAL_MS
+        if self._coalescer.is_full:
+            self.due = max(
+                self._first_event_at, min(self.due, self._last_journal_at + FULL_JOURNAL_INTERVAL_MS)
             )
-        return self._first_event_at + JOURNAL_INTERVAL_MS
 
     def take(self, now: int, *, piggyback: bool = False) -> bytes | None:
         """Return the delivery journal entry to propose now, if one is due.
@@ -265,7 +265,8 @@ class Recorder:
         enough. Otherwise, each message in a rarely used queue would cost an extra consensus round for its
         journal.
         """
-        self._coalesce(now)
+        if self._unstamped_events or self._first_event_at < 0:
+            self._coalesce(now)
         due = self.due
         if due is None:
             return None
@@ -276,6 +277,7 @@ class Recorder:
         self.in_flight = self._coalescer.journal(now, self._state.journals.last)
         self._coalescer = Coalescer()
         self._first_event_at, self._last_journal_at = -1, now
+        self.due = None
         return encode_journal(self.in_flight)
 
     def _coalesce(self, now: int) -> None:
@@ -285,10 +287,13 @@ class Recorder:
         self._unstamped_events.clear()
         if self._first_event_at < 0 and not self._coalescer.is_empty:
             self._first_event_at = now
+        if self.due is None or self._coalescer.is_full:
+            self._update_due()
 
     def applied(self) -> None:
         """Mark the proposed delivery journal entry as applied."""
         self.in_flight = None
+        self._update_due()
 
     def pending(self, now: int) -> list[Journal]:
         """Return the message events that are not in the applied log yet, as delivery journal entries."""

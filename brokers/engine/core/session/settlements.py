@@ -14,7 +14,7 @@ from brokers.engine.core.queue.consumers import ConsumerState
 from brokers.engine.core.queue.delivery import Dispatcher
 from brokers.engine.core.queue.entries import Run, SettleOutcome
 from brokers.engine.core.queue.gate import Gate
-from brokers.engine.core.queue.intervals import IntervalSet
+from brokers.engine.core.queue.intervals import IntervalSet, count_positions
 from brokers.engine.core.queue.journal import MessageEvent, Recipient
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.session import messages as m
@@ -26,12 +26,14 @@ MAX_RETURNS_PER_ITERATION = 4096
 """Maximum number of messages requeued in one event loop iteration."""
 MAX_RUNS_PER_ENTRY = 1024
 """Maximum number of position ranges in one log entry that removes messages."""
-ACK_INTERVAL_MS = 10
-"""Ack-only entries are proposed at multiples of this interval.
+ACK_INTERVAL_MS = 20
+"""Acks are proposed at multiples of this interval.
 
 No client waits for them, and acking messages one by one would otherwise cost a consensus round each. The
 alignment lets all queues of a node share one round.
 """
+MAX_PENDING_ACKS = 256
+"""This many acks do not wait for the interval, which bounds the redeliveries after a crash."""
 
 ACK, REQUEUE, REJECT, UNSENT = Outcome
 
@@ -103,26 +105,25 @@ class Settlements:
         self.acked = 0
         self.pending: dict[SettleOutcome, list[Run]] = {}
         self.acks_due = 0
-        self._pending_returns: deque[tuple[MessageEvent, Recipient | None, ReturnReason, Iterator[Run]]] = (
+        self._pending_ack_count = 0
+        self.pending_returns: deque[tuple[MessageEvent, Recipient | None, ReturnReason, Iterator[Run]]] = (
             deque()
         )
         """Messages that consumers have requeued or abandoned, and that are not ready again yet."""
-        self._failed_deliveries: list[Run] = []
+        self.failed_deliveries: list[Run] = []
 
     def on_settle(self, node: int, message: m.Settle) -> None:
         key = (node, message.consumer)
         consumer = self._dispatcher.attached.get(key)
-        unsettled_before = len(consumer.unsettled) if consumer is not None else 0
-        reported_count = sum(end - first for first, end in message.runs)
+        unsettled_before = consumer.unsettled.size if consumer is not None else 0
+        reported_count = count_positions(message.runs)
         recipient = None if consumer is None else consumer.recipient
         breaker = self._gate.breaker
         if message.outcome in (REQUEUE, UNSENT):
             if consumer is not None:
                 reason = ReturnReason.FAILED if message.outcome == REQUEUE else ReturnReason.UNSENT
                 returned = [removed for run in message.runs for removed in consumer.unsettled.remove(*run)]
-                self._pending_returns.append(
-                    (MessageEvent.RETURNED, recipient, reason, _split_runs(returned))
-                )
+                self.pending_returns.append((MessageEvent.RETURNED, recipient, reason, _split_runs(returned)))
                 if reason is ReturnReason.UNSENT:
                     # A channel whose shared prefetch is exhausted returns a delivery, and then asks for it again.
                     self._gate.refund(sum(end - first for first, end in returned))
@@ -133,17 +134,19 @@ class Settlements:
             # retry.
             will_retry = message.outcome == REJECT and self._limits.settings.retry_attempts
             settled = self._dispatcher.settle(key, message.runs, allow_late=not will_retry)
+            settled_count = reported_count if settled == message.runs else count_positions(settled)
             if consumer is None or not consumer.no_ack:  # A no-ack delivery implies its ack.
                 self._recorder.record(
                     MessageEvent.ACKED if message.outcome == ACK else MessageEvent.REJECTED,
                     recipient,
                     settled,
                 )
-                self.acked += sum(end - first for first, end in settled)
+                self.acked += settled_count
             if breaker is not None:
                 _record_outcome(breaker, recipient, settled, message.outcome)
             if settled and message.outcome == ACK:
                 self.pending.setdefault(SettleOutcome.ACK, []).extend(settled)
+                self._pending_ack_count += settled_count
             elif settled:
                 self._limits.on_rejected(settled)
         if consumer is not None:
@@ -156,7 +159,7 @@ class Settlements:
                 )
             if consumer.is_stopped and not consumer.unsettled:
                 self._dispatcher.detach(key)
-        self._outbox.after_settlement.append((node, m.SettledTo(self._group, message.number)))
+        self._outbox.settled_to[node] = m.SettledTo(self._group, message.number)
 
     def add(self, outcome: SettleOutcome, runs: Iterable[Run]) -> None:
         """Schedule the messages in the position ranges ``runs`` for removal with the next log entries."""
@@ -169,16 +172,16 @@ class Settlements:
             for positions in held:
                 breaker.record_abandoned(positions, is_failure=is_failure)
         runs = chain.from_iterable(positions.runs() for positions in held)
-        self._pending_returns.append((MessageEvent.ABANDONED, consumer.recipient, reason, _split_runs(runs)))
+        self.pending_returns.append((MessageEvent.ABANDONED, consumer.recipient, reason, _split_runs(runs)))
 
     def process_returns(self) -> bool:
         """Make returned messages ready again. Return whether work remains for another event loop iteration."""
         budget = MAX_RETURNS_PER_ITERATION
-        while self._pending_returns and budget > 0:
-            event, recipient, reason, runs = self._pending_returns[0]
+        while self.pending_returns and budget > 0:
+            event, recipient, reason, runs = self.pending_returns[0]
             run = next(runs, None)
             if run is None:
-                self._pending_returns.popleft()
+                self.pending_returns.popleft()
                 continue
             first, end = run
             budget -= end - first
@@ -187,20 +190,20 @@ class Settlements:
             self._recorder.record(event, recipient, requeued)
             self._limits.may_exceed_limit = True
             if reason is ReturnReason.FAILED:
-                self._failed_deliveries += requeued
+                self.failed_deliveries += requeued
             if park:
                 self._limits.add_parked(sum(end - first for first, end in requeued))
                 # As in RabbitMQ, the messages of a closed channel keep their place.
                 if event is MessageEvent.RETURNED and self._limits.requeues_to_back:
                     for run in requeued:
                         self._dispatcher.bound_for_back.add(*run)
-        return bool(self._pending_returns)
+        return bool(self.pending_returns)
 
     def take_return_entries(self, now: int) -> list[bytes]:
         """Return the entry that counts failed deliveries against the delivery limit, if there are any."""
-        if not self._failed_deliveries:
+        if not self.failed_deliveries:
             return []
-        returned, self._failed_deliveries = merge_runs(self._failed_deliveries), []
+        returned, self.failed_deliveries = merge_runs(self.failed_deliveries), []
         settings = self._limits.settings
         return [entries.encode_return(returned, settings.delivery_limit, now, settings.delayed_retry)]
 
@@ -216,7 +219,9 @@ class Settlements:
             self.acks_due = now - now % ACK_INTERVAL_MS + ACK_INTERVAL_MS
         if self._outbox.last_index > self._state.applied and not piggyback:
             return False
-        return is_urgent or now >= self.acks_due or self.pending.keys() != {SettleOutcome.ACK}
+        if is_urgent or self._pending_ack_count >= MAX_PENDING_ACKS:
+            return True
+        return now >= self.acks_due or len(self.pending) > 1 or SettleOutcome.ACK not in self.pending
 
     def take_entries(self) -> list[bytes]:
         """Return the log entries for all pending settlements."""
@@ -230,5 +235,5 @@ class Settlements:
                     entries.encode_settle(outcome, part, -1 if unready is None else unready.settle(part))
                 )
         self.pending.clear()
-        self.acks_due = 0
+        self.acks_due = self._pending_ack_count = 0
         return payloads

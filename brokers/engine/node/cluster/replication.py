@@ -27,6 +27,7 @@ from brokers.engine.core.raft.records import Entry, GroupImage, Snapshot
 from brokers.engine.core.raft.types import Membership, Role, RoleChange, Settings
 from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.peers import RAFT, Peers
+from brokers.engine.node.cluster.sync_waiter import SyncWaiter
 from brokers.engine.storage.catalog import LogSettings
 from brokers.engine.storage.disk import Disk
 from brokers.engine.storage.log import Log
@@ -86,6 +87,7 @@ class Replication:
         self._is_outdated = False
         self._unrecorded_losses = 0
         """Detections of an outdated log that are not durable yet."""
+        self._sync_waiter = SyncWaiter(loop, self._on_synced)
         self.log, self.images = Log.open(
             directory,
             settings=LogSettings(),
@@ -105,7 +107,8 @@ class Replication:
         self.multi = Multi(me, boot, self.log, random.Random(), settings)  # noqa: S311  # for timeouts
         self.elections = 0
         """The number of elections that this node has started, across all groups."""
-        self._synced = 0
+        self.has_unwritten_records = False
+        """True if ``turn`` has appended records since the last ``write``."""
         self._token = 0
         self._highest_group = 0
         self._unapplied: dict[int, tuple[int, int]] = {}
@@ -126,7 +129,7 @@ class Replication:
         if (position := self.reportable_position()) != ZERO_POSITION:
             # Before any peer is notified. The boot ID is 0: see ``check_own_record``.
             self._sync_marker.record(self._me, 0, position)
-        self._loop.call_soon_threadsafe(self._on_synced, token)
+        self._sync_waiter.notify(token)
 
     def _failed_in_thread(self, error: Exception) -> None:
         self._loop.call_soon_threadsafe(self._on_failure, error)
@@ -137,7 +140,9 @@ class Replication:
         except Exception as error:
             # The event loop would only log the error, and commits would stop silently.
             self._on_failure(error)
-        self._wake()
+        # A leader's own sync usually commits nothing yet, because no follower has answered.
+        if self.multi.has_work:
+            self._wake()
 
     def propose(self, group: int, payload: bytes) -> tuple[int, int] | None:
         """Return the (index, term) of the new entry, or None if this node does not lead ``group``."""
@@ -296,10 +301,11 @@ class Replication:
         """
         ready = self.multi.take_ready()
         if ready is None:
-            return self._apply(state_machines, deadline)
+            return bool(self._unapplied) and self._apply(state_machines, deadline)
         if ready.records:
             self._token = ready.token
-            self.log.append(ready.records, ready.token)
+            self.log.append(ready.records, ready.token, defer_write=True)
+            self.has_unwritten_records = True
         for peer, message in ready.messages:
             lane = message.group if isinstance(message, ORDERED_MESSAGES) else None
             peers.send(peer, RAFT, encode(message), lane)
@@ -319,7 +325,8 @@ class Replication:
                 self._queue_for_apply(group, low, high)
             else:
                 self._deferred[group] = (self._deferred.get(group, (low, 0))[0], high)
-        self._apply(state_machines, deadline)
+        if self._unapplied:
+            self._apply(state_machines, deadline)
         for group in ready.repaired:
             # Only after the metadata is applied, so that the replicas that it creates are still distrusted.
             self.log.mark_repaired(group)
@@ -327,6 +334,17 @@ class Replication:
                 self.is_incomplete = False
             _log.info("this node's replica of Raft group %d is repaired and votes again", group)
         return True
+
+    @property
+    def has_work(self) -> bool:
+        """True if ``turn`` has something to do."""
+        return bool(self._unapplied) or self.multi.has_work
+
+    def write(self) -> None:
+        """Start to write the records that ``turn`` has appended. On a fast disk, they are durable on return."""
+        self.has_unwritten_records = False
+        if size := self.log.flush():
+            self._sync_waiter.wait(size)
 
     def _queue_for_apply(self, group: int, low: int, high: int) -> None:
         self._unapplied[group] = (self._unapplied.get(group, (low, 0))[0], high)

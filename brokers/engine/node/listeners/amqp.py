@@ -83,6 +83,8 @@ class AmqpSocket(asyncio.Protocol):
     ) -> None:
         self._is_tunneled = is_tunneled
         self._awake = scheduler.awake
+        self._wake_node = scheduler.wake
+        self._is_established = False
         self._queues = queues
         self._broker = broker
         self._sockets = sockets
@@ -163,7 +165,11 @@ class AmqpSocket(asyncio.Protocol):
                 connection.end(f"more than {MAX_UNAUTHENTICATED_BYTES} bytes before authentication")
         except Exception as error:
             connection.on_internal_error(error)
-        self._wake()
+        # Most reads are publishes or acks, which change nothing that ``flush`` handles.
+        if connection.out or connection.is_paused or not self._is_established or not connection.is_running:
+            self._sockets.mark_dirty(self)
+        else:
+            self._wake_node()  # Only a loop iteration starts the next time slice.
 
     def tick(self) -> None:
         """Check heartbeats and timeouts."""
@@ -227,7 +233,8 @@ class AmqpSocket(asyncio.Protocol):
         # At all other times it counts against the port's limit on unauthenticated connections.
         if connection.is_released:
             self._admission.closing()
-        elif connection.vhost:
+        elif connection.vhost and not self._is_established:
+            self._is_established = True
             self._admission.authenticated()
         output = connection.take_output()
         if output:
@@ -243,7 +250,8 @@ class AmqpSocket(asyncio.Protocol):
         if connection.is_closed:
             self._half_close(transport)
             return
-        self._set_reading(self._should_read())
+        if self._is_reading_paused or self._is_writing_paused or self._backlog or connection.is_paused:
+            self._set_reading(self._should_read())
 
     def _write_backlog(self, transport: asyncio.Transport) -> None:
         backlog, remaining = self._backlog, WRITE_HIGH_WATER_BYTES

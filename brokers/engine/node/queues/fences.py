@@ -25,8 +25,20 @@ MAX_LEADER_FAULTS = 3
 FAULT_RESET_S = 60.0
 MAX_FAULT_LENGTH = 300
 """Fault descriptions are truncated to this many characters."""
+NODE_ERRORS = (StorageError, OSError, MemoryError)
+"""The exceptions that stop the node even if they occur in the work for one queue."""
 
 _log = logging.getLogger(__name__)
+
+
+def contain(group: int, error: Exception, on_fault: Callable[[int, Exception], None]) -> None:
+    """Pass a queue's exception to ``on_fault``, or raise it again if it concerns the node.
+
+    The per-message path calls this from an ``except`` clause, which is cheaper than ``Guard``.
+    """
+    if isinstance(error, NODE_ERRORS):
+        raise error
+    on_fault(group, error)
 
 
 class Guard:
@@ -44,9 +56,9 @@ class Guard:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        if not isinstance(error, Exception) or isinstance(error, StorageError | OSError | MemoryError):
+        if not isinstance(error, Exception):
             return False
-        self._on_fault(self._group, error)
+        contain(self._group, error, self._on_fault)
         return True
 
 

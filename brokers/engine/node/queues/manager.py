@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from time import monotonic
@@ -33,7 +33,7 @@ from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.core.session.link import PublishBacklog, QueueLink
 from brokers.engine.core.session.recorder import encode_consumer_identity
 from brokers.engine.node.cluster.peers import DELIVERY, SESSION, Peers
-from brokers.engine.node.queues.fences import Fences, Guard
+from brokers.engine.node.queues.fences import Fences, Guard, contain
 from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica, TransientReplica
 from brokers.engine.node.queues.targets import Gather
 
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 TIME_SLICE_S = 0.005
 """Time limit for each kind of work per loop iteration, because one message may be routed to thousands of queues."""
 
-_LEADER_MESSAGES = tuple(QueueLeader.handlers)
+_LEADER_MESSAGES = frozenset(QueueLeader.handlers)
 _log = logging.getLogger(__name__)
 
 Item = TypeVar("Item")
@@ -137,7 +137,9 @@ class Queues:
         self._inbox: deque[tuple[int, m.Message]] = deque()
         self._loopback = Loopback()
         """Large publish batches for local leaders, and the messages that must follow them."""
+        self._is_loopback_busy = False
         self._dirty_links: deque[QueueLink] = deque()
+        self._links_with_delayed_acks: list[QueueLink] = []
         self._holding_links: deque[QueueLink] = deque()
         self._dirty_replicas: deque[QueueReplica] = deque()
         self._last_leader: dict[int, tuple[int, float]] = {}
@@ -171,10 +173,11 @@ class Queues:
                 identify=encode_consumer_identity,
                 supports_prepare=lambda node: node == self._me or self._peers.supports_leases(node),
                 admit=self._admit_delivery,
+                schedule_acks=self._links_with_delayed_acks.append,
             )
             self.links[info.group] = link
-            settings = self._settings.get(info.group)
-            link.settles_first = settings is not None and settings.deduplication is not None
+            if (settings := self._settings.get(info.group)) is not None:
+                link.configure(settings)
             leader = self.leaders.get(info.group)
             if leader is not None and (leader[0] == self._me or leader[0] in self._peers.links):
                 link.leader, link.term = leader
@@ -213,8 +216,14 @@ class Queues:
         for link in _take_for_slice(self._holding_links):
             with Guard(link.group, self._on_link_fault):
                 link.resume_deliveries()
-            if link.holds_deliveries:
+            if link.held_messages:
                 self._holding_links.append(link)
+
+    def release_acks(self) -> None:
+        """Send the acks that the links have delayed. Called on every tick."""
+        for link in self._links_with_delayed_acks:
+            link.release_acks()
+        self._links_with_delayed_acks.clear()
 
     def _mark_link(self, link: QueueLink) -> None:
         self._dirty_links.append(link)
@@ -230,13 +239,16 @@ class Queues:
         Order is preserved per queue.
         """
         if node != self._me:
-            channel = SESSION if isinstance(message, _LEADER_MESSAGES) else DELIVERY
+            channel = SESSION if type(message) in _LEADER_MESSAGES else DELIVERY
             self._peers.send(node, channel, encode(message), message.group)
             return
-        if isinstance(message, _LEADER_MESSAGES) and (
-            self._loopback.is_lane_blocked(message.group) or (isinstance(message, m.Publish) and message.rest)
+        if (isinstance(message, m.Publish) and message.rest) or (
+            self._is_loopback_busy
+            and type(message) in _LEADER_MESSAGES
+            and self._loopback.is_lane_blocked(message.group)
         ):
             self._loopback.put(encode(message), message.group)
+            self._is_loopback_busy = True
         else:
             self._inbox.append((self._me, message))
         self._wake()
@@ -250,12 +262,15 @@ class Queues:
 
     def _dispatch(self, node: int, message: m.Message) -> None:
         group = message.group
-        if isinstance(message, _LEADER_MESSAGES):
+        if type(message) in _LEADER_MESSAGES:
             replica = self.replicas.get(group)
-            if replica is not None and replica.leader is not None:
-                with self.fences.guard(group):
-                    replica.leader.receive(node, message)
-                self.schedule_leader(replica)
+            if replica is not None and (leader := replica.leader) is not None:
+                try:
+                    leader.receive(node, message)
+                except Exception as error:
+                    contain(group, error, self._on_fault)
+                is_plain_publish = isinstance(message, m.Publish) and leader.limits.admits_everything
+                self.schedule_leader(replica, needs_pump=not is_plain_publish)
             return
         if isinstance(message, m.Hello):
             if message.term < self.leaders.get(group, (0, 0))[1]:
@@ -275,10 +290,12 @@ class Queues:
             return
         link = self.links.get(group)
         if link is not None:
-            was_holding = link.holds_deliveries
-            with Guard(group, self._on_link_fault):
+            was_holding = bool(link.held_messages)
+            try:
                 link.receive(node, message)
-            if link.holds_deliveries and not was_holding:
+            except Exception as error:
+                contain(group, error, self._on_link_fault)
+            if link.held_messages and not was_holding:
                 self._holding_links.append(link)
         elif isinstance(message, m.Hello):
             self.send(node, m.Resuming(group, message.number))
@@ -329,7 +346,7 @@ class Queues:
             self._suspended.add(group)
         link = self.links.get(group)
         if link is not None:
-            link.settles_first = settings.deduplication is not None
+            link.configure(settings)
         replica = self.replicas.get(group)
         if replica is not None:
             self._track_message_groups(replica)
@@ -391,8 +408,9 @@ class Queues:
         """Return whether this node's copy of the bindings is known to be current, which routing requires."""
         return self._lease.is_valid()
 
-    def schedule_leader(self, replica: QueueReplica) -> None:
-        """Run the replica's leader in the next event loop iteration."""
+    def schedule_leader(self, replica: QueueReplica, *, needs_pump: bool = True) -> None:
+        """Run the replica's leader in the next event loop iteration. Without ``needs_pump``, it only proposes."""
+        replica.needs_pump |= needs_pump
         self.stale_stats.add(replica.group)
         if not replica.dirty:
             replica.dirty = True
@@ -425,7 +443,7 @@ class Queues:
 
     def _can_deliver_to(self, group: int, node: int) -> bool:
         """Return whether ``node`` can accept more deliveries. If not, the queue resumes delivering when it can."""
-        if not self._peers.is_backlogged(node, DELIVERY):
+        if node == self._me or not self._peers.is_backlogged(node, DELIVERY):
             return True
         self._throttled_by_peer.setdefault(node, set()).add(group)
         return False
@@ -481,12 +499,17 @@ class Queues:
         for entry in entries:
             if group in self.fences.local:
                 return
-            with self.fences.guard(group):
+            try:
                 replica.apply_entry(entry)
                 if entry.kind == KIND_NOOP and entry.term == replica.term and multi.is_leader(group):
                     self._record_failover(replica, now, last_contact)
                     self._start_leader(replica, entry.term)
+            except Exception as error:
+                contain(group, error, self._on_fault)
         if replica.leader is not None:
+            replica.leader.send_confirms()
+            for node, message in replica.leader.take_messages():
+                self.send(node, message)
             self.schedule_leader(replica)
 
     def _record_failover(
@@ -559,8 +582,10 @@ class Queues:
         receives it before Raft starts working on the removal.
         """
         for link in _take_for_slice(self._dirty_links):
-            with Guard(link.group, self._on_link_fault):
+            try:
                 link.flush()
+            except Exception as error:
+                contain(link.group, error, self._on_link_fault)
             if link.leader is None and link.in_use:
                 self._replication.multi.prioritize(link.group)
 
@@ -575,28 +600,41 @@ class Queues:
                 self.schedule_flush(link)
 
     @property
-    def has_dirty_links(self) -> bool:
-        return bool(self._dirty_links)
+    def has_work(self) -> bool:
+        """True if ``turn`` or ``flush_links`` has something to do."""
+        return bool(self._inbox or self._dirty_replicas or self._dirty_links or self._is_loopback_busy)
+
+    def dispatch_local(self) -> None:
+        """Pass on the messages between this node's links and its own leaders, for one time slice."""
+        if self._inbox:
+            for node, message in _take_for_slice(self._inbox):
+                self._dispatch(node, message)
 
     def turn(self) -> bool:
         """Deliver the queue messages sent within this node, and run the scheduled leaders.
 
         Return whether there was work.
         """
-        if not (self._inbox or self._dirty_replicas or self._loopback):
+        if not (self._inbox or self._dirty_replicas or self._is_loopback_busy):
             return False
-        self._suspicion_count = self._replication.suspicion_count()
-        for node, message in _take_for_slice(self._inbox):
-            self._dispatch(node, message)
+        self.dispatch_local()
         # A large batch must not overtake the messages that were sent before it.
-        if self._loopback and not self._inbox:
+        if self._is_loopback_busy and not self._inbox:
             for frame, rest in self._loopback.pump():
                 self.receive(self._me, frame, rest)
+            self._is_loopback_busy = bool(self._loopback)
+        if self._dirty_replicas:
+            self._run_leaders()
+        return True
+
+    def _run_leaders(self) -> None:
+        self._suspicion_count = self._replication.suspicion_count()
+        now = self.clock()
         for replica in _take_for_slice(self._dirty_replicas):
             replica.dirty = False
             self._slice_deadline = monotonic() + TIME_SLICE_S
-            with self.fences.guard(replica.group):
-                self._run_leader(replica)
+            try:
+                self._run_leader(replica, now)
                 if (
                     replica.state.groups is not None
                     and self.replicas.get(replica.group) is replica
@@ -604,19 +642,27 @@ class Queues:
                     and replica.index_groups(self._is_slice_over)
                 ):
                     self.schedule_leader(replica)
-        return True
+            except Exception as error:
+                contain(replica.group, error, self._on_fault)
 
-    def _run_leader(self, replica: QueueReplica) -> None:
+    def _pump(self, replica: QueueReplica, leader: QueueLeader, now: int) -> bool:
+        """Let a leader deliver messages and publish dead letters. Return whether work remains."""
+        has_more = leader.pump(now, self._suspicion_count)
+        if leader.limits.has_dead_letters:
+            if not self.can_route():
+                self._awaiting_lease.add(replica.group)
+            elif leader.leadership.is_confirmed:
+                self._on_dead_letters(leader)
+                has_more |= leader.limits.has_dead_letters
+        return has_more
+
+    def _run_leader(self, replica: QueueReplica, now: int) -> None:
         leader = replica.leader
         if leader is None:
             return
-        now = self.clock()
-        has_more = leader.pump(now, self._suspicion_count)
-        if leader.limits.has_dead_letters and not self.can_route():
-            self._awaiting_lease.add(replica.group)
-        elif leader.limits.has_dead_letters and leader.leadership.is_confirmed:
-            self._on_dead_letters(leader)
-            has_more |= leader.limits.has_dead_letters
+        needs_pump, replica.needs_pump = replica.needs_pump, False
+        leader.leadership.suspicion_count = self._suspicion_count
+        has_more = needs_pump and self._pump(replica, leader, now)
         for payload, answers in leader.take_proposals(now):
             index = replica.propose(payload)
             if index is None:
@@ -625,8 +671,7 @@ class Queues:
             leader.proposed(index, answers)
         if isinstance(replica, TransientReplica) and replica.commit():
             has_more = True
-        out, leader.out = leader.out, []
-        for node, message in out:
+        for node, message in leader.take_messages():
             self.send(node, message)
         if leader.last_consumer_left:
             leader.last_consumer_left = False
@@ -634,8 +679,9 @@ class Queues:
         if leader.delete_reason:
             reason, leader.delete_reason = leader.delete_reason, ""
             self._on_closed(replica.group, Reason(reason))
-        if leader.due < NEVER:
-            self._set_timer(leader.due, replica.group)
+        if (due := leader.due) < self._next_due.get(replica.group, NEVER):
+            self._next_due[replica.group] = due
+            heappush(self._timers, (due, replica.group))
         if has_more:
             self.schedule_leader(replica)
 
@@ -691,11 +737,6 @@ class Queues:
         if link is not None:
             link.leader_lost(self._me)
 
-    def _set_timer(self, due: int, group: int) -> None:
-        if due < self._next_due.get(group, NEVER):
-            self._next_due[group] = due
-            heappush(self._timers, (due, group))
-
     def fire_timers(self) -> None:
         """Schedule the leaders whose timers have expired. Called on every tick."""
         if self._awaiting_lease and self.can_route():
@@ -747,10 +788,15 @@ class Queues:
                     self.schedule_leader(replica)
 
 
-def _take_for_slice(items: deque[Item]) -> Iterator[Item]:
-    """Pop the items that are queued now, for up to ``TIME_SLICE_S``. Always pop at least one."""
-    end = monotonic() + TIME_SLICE_S
+def _take_for_slice(items: deque[Item]) -> Iterable[Item]:
+    """Pop the items that are queued now, for up to ``TIME_SLICE_S``. Always pop at least one, if there is any."""
+    if len(items) > 1:
+        return _pop_until(items, monotonic() + TIME_SLICE_S)
+    return (items.popleft(),) if items else ()
+
+
+def _pop_until(items: deque[Item], deadline: float) -> Iterator[Item]:
     for _ in range(len(items)):
         yield items.popleft()
-        if monotonic() >= end:
+        if monotonic() >= deadline:
             return

@@ -66,6 +66,8 @@ class QueueReplica:
         self.suspicion_count = 0
         """The value of ``Multi.suspicion_count`` when this node's term as leader began."""
         self.dirty = False
+        self.needs_pump = False
+        """False if only publishes have arrived since the leader last ran, so that it has nothing new to deliver."""
         self.is_applying = False
         """True while an entry is being applied, when a fault would leave the state half changed."""
         self.failover: LeaderChange | None = None
@@ -79,6 +81,7 @@ class QueueReplica:
         self.read_up_to: int | None = None
         """The log index up to which the archiver has read."""
         self._cache: OrderedDict[int, EntryMessages] = OrderedDict()
+        self._cached_bytes = 0
 
     def retire(self) -> None:
         """Discard the leader.
@@ -139,9 +142,9 @@ class QueueReplica:
     def _cache_entry(self, index: int, messages: EntryMessages) -> None:
         cache = self._cache
         cache[index] = messages
-        size = sum([len(cached.payload) for cached in cache.values()])
-        while len(cache) > MAX_CACHED_ENTRIES or (size > MAX_CACHED_BYTES and len(cache) > 1):
-            size -= len(cache.popitem(last=False)[1].payload)
+        self._cached_bytes += len(messages.payload)
+        while len(cache) > MAX_CACHED_ENTRIES or (self._cached_bytes > MAX_CACHED_BYTES and len(cache) > 1):
+            self._cached_bytes -= len(cache.popitem(last=False)[1].payload)
 
     def _load(self, index: int) -> bytes:
         raise NotImplementedError
@@ -178,7 +181,7 @@ class QueueReplica:
         """Apply a committed data entry."""
         self.is_applying = True
         result = self.state.apply(index, payload)
-        if self.unjournaled is not None:
+        if self.unjournaled is not None and not isinstance(result, Enqueued):
             if isinstance(result, JournalApplied):
                 self.unjournaled.on_journal_applied()
             else:
@@ -252,6 +255,7 @@ class DurableReplica(QueueReplica):
         """Replace the state with a snapshot from disk or from the group's leader."""
         self.retire()
         self._cache.clear()
+        self._cached_bytes = 0
         self.is_applying = True
         self.state = QueueState.load(snapshot.state)
         self.state.applied = self.snapshot_index = snapshot.index

@@ -5,6 +5,7 @@ from __future__ import annotations
 from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.queue import entries
 from brokers.engine.core.session import messages as m
+from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
 from tests.unit.engine.session.test_requests import SteppedQueue
 
 GET_COUNT = 20
@@ -69,7 +70,7 @@ def test_settlements_of_all_queues_are_due_at_the_same_time() -> None:
         turns.now = now
         get_and_ack(turns, 1)
         due_times.add(turns.leader.due)
-    assert due_times == {1010}
+    assert due_times == {1000 + ACK_INTERVAL_MS}
 
 
 def test_due_settlements_are_written_together_with_other_entries() -> None:

@@ -34,6 +34,7 @@ class FakeConsumer:
     granted_credit: int | None = None
     no_ack: bool = False
     exclusive: bool = False
+    is_get_holder: bool = False
     arguments: dict[str, object] = field(default_factory=dict)
     handle: object = None
     queue: object = None

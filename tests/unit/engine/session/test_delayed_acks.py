@@ -1,0 +1,118 @@
+"""A link collects acks while the queue's leader does not need them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import cast
+
+import pytest
+
+from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
+from brokers.engine.core.session.link import MAX_DELAYED_ACKS, QueueLink
+from tests.unit.engine.session.test_session import FakeConsumer, World
+
+
+class Scene:
+    """A queue with ``message_count`` messages and a consumer on another node. No tick releases the acks."""
+
+    def __init__(self, prefetch: int, message_count: int, settings: QueueSettings | None = None) -> None:
+        self.world = World()
+        self.world.elect(1)
+        self.world.settle()
+        self.link = self.world.links[2]
+        self.link.configure(settings or QueueSettings())
+        self.link._schedule_acks = lambda link: None
+        self.consumer = FakeConsumer(prefetch)
+        self.link.attach(cast(Consumer, self.consumer), 1, lambda in_use: None)
+        self.publish(message_count)
+
+    def publish(self, count: int) -> None:
+        for _ in range(count):
+            self.link.add(None, 0, b"\0\1q", b"h", b"body")
+        self.world.settle()
+
+    def settle(self, outcome: Outcome = Outcome.ACK) -> None:
+        self.link.settle(cast(Consumer, self.consumer), [self.consumer.held.pop(0)], outcome)
+        self.world.settle()
+
+    @property
+    def removed_count(self) -> int:
+        return self.world.state.settled_total
+
+
+def test_acks_wait_for_the_tick_and_not_for_a_publish() -> None:
+    scene = Scene(prefetch=100, message_count=2)
+    scene.settle()
+    scene.settle()
+    scene.publish(1)
+    assert scene.removed_count == 0
+    assert scene.link.settling
+    scene.link.release_acks()
+    scene.world.settle()
+    assert scene.removed_count == 2
+    assert not scene.link.settling
+
+
+@pytest.mark.parametrize("prefetch", [1, 2, 3, 10])
+def test_consumer_always_gets_its_full_prefetch(prefetch: int) -> None:
+    scene = Scene(prefetch, message_count=1)
+    scene.settle()
+    scene.publish(3 * prefetch)
+    for _ in range(2 * prefetch):
+        assert len(scene.consumer.held) == prefetch
+        scene.settle()
+
+
+def test_delayed_acks_are_bounded() -> None:
+    scene = Scene(prefetch=0, message_count=MAX_DELAYED_ACKS)
+    for _ in range(MAX_DELAYED_ACKS):
+        scene.settle()
+    assert scene.removed_count == MAX_DELAYED_ACKS
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda link, consumer: link.cancel(consumer),
+        lambda link, consumer: link.release(consumer),
+        lambda link, consumer: link.count_or_purge(False, lambda ready, consumers: None),
+    ],
+    ids=["cancel", "close", "count"],
+)
+def test_request_does_not_overtake_delayed_acks(action: Callable[[QueueLink, Consumer], object]) -> None:
+    scene = Scene(prefetch=100, message_count=1)
+    scene.settle()
+    action(scene.link, cast(Consumer, scene.consumer))
+    scene.world.settle()
+    assert scene.removed_count == 1
+
+
+def test_delayed_ack_reaches_the_next_leader() -> None:
+    scene = Scene(prefetch=100, message_count=1)
+    scene.settle()
+    scene.world.elect(3)
+    scene.world.settle()
+    assert (scene.removed_count, len(scene.consumer.received)) == (1, 1)
+
+
+def test_rejection_is_not_delayed() -> None:
+    scene = Scene(prefetch=100, message_count=1)
+    scene.settle(Outcome.REJECT)
+    assert scene.removed_count == 1
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        QueueSettings(max_length=10),
+        QueueSettings(single_active=True),
+        QueueSettings(group_header="order"),
+        QueueSettings(gate=GateRules(breaker=BreakerRules(50))),
+    ],
+)
+def test_acks_that_influence_dispatch_are_not_delayed(settings: QueueSettings) -> None:
+    scene = Scene(prefetch=100, message_count=1, settings=settings)
+    scene.settle()
+    assert scene.removed_count == 1
