@@ -1,79 +1,89 @@
-"""``make bench``: measure confirmed and delivered messages per second, compared with RabbitMQ if installed.
+"""``make bench``: measure mqconsole beside RabbitMQ, and write the results into docs/performance.md.
 
-Uses one publisher (window 500), one consumer (prefetch 500), 1 KiB messages and three nodes with fsync.
-Reports medians of interleaved runs, because machines are noisy. Prints a table and writes ``bench.json`` to
-the working directory. Asserts nothing.
+A run replaces the stored results of the rows and sweeps that it measures, and keeps the others. It exits with
+status 1 if mqconsole fails in a table row, but not if it misses a target.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import math
 import os
-import statistics
+import platform
+import resource
+import subprocess
 import sys
-import tempfile
-from contextlib import ExitStack
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
-from tests.bench import delivery_rate, message_groups, rabbitmq
-from tests.bench.throughput import measure
-from tests.cluster.harness import Cluster
+from brokers.supervisor.child import PROJECT_ROOT
+from tests.bench import rabbitmq, results, runner
+from tests.bench.cases import FEATURES, TABLE
+from tests.bench.workloads import Limits
 
-
-def run(port: int, seconds: float, quorum: bool) -> dict[str, Any]:
-    """Run one measurement."""
-    options = argparse.Namespace(
-        port=port,
-        consumer_port=None,
-        seconds=seconds,
-        warmup=2.0,
-        size=1024,
-        window=500,
-        prefetch=500,
-        quorum=quorum,
-    )
-    return measure(options)
+RESULTS_FILE = "benchmarks.json"
 
 
-def main() -> None:
+def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=6)
-    parser.add_argument("--output", type=Path, default=Path("bench.json"))
-    options = parser.parse_args()
-    with ExitStack() as stack:
-        home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = stack.enter_context(Cluster(home / "mqconsole")).start()
-        brokers = {"mqconsole": (cluster.node("node1").amqp, False)}
-        rabbitmq_version = None
-        if rabbitmq.REFERENCE.is_installed:
-            rabbit = stack.enter_context(rabbitmq.RabbitCluster(home / "rabbitmq", 3))
-            brokers["RabbitMQ quorum queue"] = (rabbit.ports[0], True)
-            rabbitmq_version = rabbit.version()
-            print(f"RabbitMQ {rabbitmq_version}", flush=True)
-        else:
-            print(
-                f"Measuring without RabbitMQ. To compare, {rabbitmq.REFERENCE.install_hint}.", file=sys.stderr
-            )
-        results: dict[str, list[int]] = {name: [] for name in brokers}
-        for _ in range(options.runs):
-            for name, (port, quorum) in brokers.items():
-                results[name].append(int(run(port, options.seconds, quorum)["delivered_per_second"]))
-        limited = delivery_rate.report(cluster.node("node1").amqp, options.seconds)
-        groups = message_groups.report(cluster, options.seconds)
-    medians = {name: statistics.median(rates) for name, rates in results.items()}
-    reference = medians.get("RabbitMQ quorum queue")
-    print(f"{'':24}{'msg/s (median)':>16}{'ratio':>8}  runs")
-    for name, rates in results.items():
-        ratio = f"{medians[name] / reference:.1f}" if reference else "-"
-        print(f"{name:24}{medians[name]:16,.0f}{ratio:>8}  {rates}")
-    report = {"cores": os.cpu_count(), "rabbitmq": rabbitmq_version, "runs": results, "medians": medians}
-    report["delivery_rate"] = limited
-    report["message_groups"] = groups
-    options.output.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
+    add = parser.add_argument
+    names = ", ".join(runner.SELECTORS)
+    add("--only", nargs="+", default=[], choices=runner.SELECTORS, metavar="NAME", help=f"any of: {names}")
+    add("--runs", type=int, default=3, help="runs of each table row (default: %(default)s)")
+    add(
+        "--seconds", type=float, default=Limits.seconds, help="length of a measurement (default: %(default)s)"
+    )
+    add(
+        "--setup-limit", type=float, default=Limits.setup_s, help="seconds for a setup (default: %(default)s)"
+    )
+    add("--max-point", type=int, default=math.inf, help="omit the points of a sweep above this value")
+    add("--no-rabbitmq", action="store_true", help="measure only mqconsole")
+    add("--output", type=Path, default=PROJECT_ROOT / "docs", help="directory of the results (default: docs)")
+    add("--render", action="store_true", help="measure nothing; write the page from the stored results")
+    options = parser.parse_args(arguments)
+    if options.runs < 1 or options.seconds <= 0:
+        parser.error(f"--runs and --seconds must be positive, not {options.runs} and {options.seconds:g}")
+    return options
+
+
+def describe_conditions(limits: Limits, *, has_rabbitmq: bool) -> dict[str, str]:
+    git = ["git", "rev-parse", "--short", "HEAD"]
+    revision = subprocess.run(git, cwd=PROJECT_ROOT, capture_output=True, text=True).stdout.strip()
+    memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    return {
+        "Date": datetime.now(UTC).date().isoformat(),
+        "Revision": revision or "unknown",
+        "Machine": f"{len(os.sched_getaffinity(0))} cores ({platform.machine()}), {memory_gib:.0f} GiB",
+        "Python": platform.python_version(),
+        "RabbitMQ": rabbitmq.REFERENCE.exact_version() if has_rabbitmq else "not measured",
+        "Measurement": f"{limits.seconds:g} s after a warm-up of {limits.warmup_s:.2g} s",
+    }
+
+
+def measure(options: argparse.Namespace, path: Path) -> results.Results:
+    """Run the selected steps, and update the results in ``path`` after each."""
+    has_rabbitmq = rabbitmq.REFERENCE.is_installed and not options.no_rabbitmq
+    if not has_rabbitmq and not options.no_rabbitmq:
+        print(f"Measuring without RabbitMQ. To compare, {rabbitmq.REFERENCE.install_hint}.", file=sys.stderr)
+    # The generator needs a descriptor for each connection, and so do the brokers, which inherit the limit.
+    _, max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(max_descriptors, 65_536), max_descriptors))
+    limits = Limits(options.seconds, options.setup_limit)
+    steps = runner.plan(options.only, options.runs, has_rabbitmq=has_rabbitmq, max_point=options.max_point)
+    stored = results.load(path)
+    conditions = describe_conditions(limits, has_rabbitmq=has_rabbitmq)
+    return runner.run(steps, limits, conditions, lambda new: results.save(results.merge(stored, new), path))
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = parse_arguments(arguments)
+    options.output.mkdir(parents=True, exist_ok=True)
+    path = options.output / RESULTS_FILE
+    measured = {} if options.render else measure(options, path)
+    rows = [case for case in (*TABLE, *FEATURES) if case.key in measured]
+    return int(any(measured[case.key].error(results.MQCONSOLE) for case in rows))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

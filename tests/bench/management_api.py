@@ -15,13 +15,14 @@ import statistics
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 from tests.bench.console_load import declare
-from tests.bench.latency import measure
+from tests.bench.deployments import from_cluster
 from tests.bench.many_queues import wait_for_leaders
+from tests.bench.workloads import Limits, Trial, Workload, measure_traffic
 from tests.cluster.harness import Cluster
 from tests.cluster.management_api import running_api
 
@@ -50,8 +51,9 @@ def main() -> None:
         time.sleep(options.settle)
 
         def measure_p99_ms() -> float:
-            confirms, _ = measure(cluster.node("node1").amqp, options.rate, options.seconds, quorum=True)
-            return round(statistics.quantiles(confirms, n=100)[98] * 1000, 2)
+            with closing(Trial(from_cluster(cluster), Limits(options.seconds))) as trial:
+                metrics = measure_traffic(trial, Workload(), saturates=False, paced_rate=options.rate)
+            return round(metrics["confirm_p99_ms"], 2)
 
         for _ in range(options.runs):
             quiet_p99_ms.append(measure_p99_ms())

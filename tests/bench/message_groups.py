@@ -1,24 +1,17 @@
-"""Measure the targets for message groups: ``python -m tests.bench.message_groups [--core]``.
+"""Measure message groups: the workloads for ``make bench``, and the queue leader alone.
 
-1. With 10,000 groups, the throughput is at least half that of a plain queue.
-2. Behind one million messages of a blocked group, another group's message is delivered within 100 ms, and each node
-   uses less than 300 MB.
-
-With ``--core``, it measures the CPU time of the queue leader alone, without nodes. Asserts nothing.
+``python -m tests.bench.message_groups`` prints the CPU time of a queue leader without nodes. Asserts nothing.
 """
 
 from __future__ import annotations
 
-import argparse
 import random
-import statistics
 import struct
-import tempfile
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import accumulate, cycle
-from pathlib import Path
 
 from brokers.engine.core.amqp.table import encode_table
 from brokers.engine.core.queue import entries
@@ -27,15 +20,18 @@ from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.core.session.settlements import ACK
-from tests.bench import throughput
+from tests.bench.load import MeasurementError
 from tests.bench.processes import resident_mb
 from tests.bench.rawclient import RawClient, method, publish
-from tests.cluster.harness import Cluster
+from tests.bench.results import Metrics
+from tests.bench.workloads import Trial, Workload, fill, measure_traffic
 
 GROUPS = 10_000
 BACKLOG = 1_000_000
 WINDOW = 500
-ARGUMENTS = encode_table({"x-group-header": "key"})[4:]
+PROBES = 20
+BLOCKED_BODY_BYTES = 100
+ARGUMENTS = {"x-group-header": "key"}
 
 
 def properties(group: object) -> bytes:
@@ -48,80 +44,38 @@ def random_groups() -> list[int]:
     return random.Random(0).choices(range(GROUPS), k=5 * GROUPS)
 
 
-def measure_throughput(port: int, seconds: float, *, is_grouped: bool) -> int:
-    """Return the deliveries per second. Both kinds of queue get the same messages."""
-    options = argparse.Namespace(
-        port=port,
-        consumer_port=None,
-        seconds=seconds,
-        warmup=2.0,
-        size=1024,
-        window=WINDOW,
-        prefetch=WINDOW,
-        quorum=False,
-    )
-    result = throughput.measure(
-        options, ARGUMENTS if is_grouped else b"", [*map(properties, random_groups())]
-    )
-    return int(str(result["delivered_per_second"]))
+def measure_throughput(trial: Trial) -> Metrics:
+    """Compare a queue with groups to a plain queue. Both get the same messages."""
+    plain = Workload(properties=[*map(properties, random_groups())])
+    plain_rate = measure_traffic(trial, plain)["rate"]
+    metrics = measure_traffic(trial, replace(plain, arguments=ARGUMENTS))
+    return metrics | {"relative_percent": metrics["rate"] / plain_rate * 100}
 
 
-def _await_method(client: RawClient, method_id: int) -> bytes:
-    """Return the payload of the last ``basic`` method ``method_id`` in the first read that has one."""
+def measure_blocked(trial: Trial, backlog: int = BACKLOG) -> Metrics:
+    """Return the longest time from a publish to its delivery behind a blocked group, and the max node memory."""
+    with trial.temporary_queues(1, ARGUMENTS) as (queue,):
+        fill(trial, queue, backlog, BLOCKED_BODY_BYTES, properties("blocked"))
+        publisher, consumer = trial.connect(), trial.connect()
+        consumer.consume(queue, WINDOW)
+        _receive_body(consumer)  # The first message stays unacked, which blocks its group.
+        latencies_s = []
+        for tag in range(2, 2 + PROBES):
+            started_at = time.perf_counter()
+            publisher.socket.sendall(publish(queue, properties("other"), b"probe"))
+            if _receive_body(consumer) != b"probe":
+                raise MeasurementError("a second message of the blocked group was delivered")
+            latencies_s.append(time.perf_counter() - started_at)
+            consumer.socket.sendall(method(60, 80, struct.pack(">QB", tag, 0)))
+        memory_mb = max(resident_mb(node.pids[0]) for node in trial.deployment.nodes)
+    return {"latency_ms": max(latencies_s) * 1000, "memory_mb": memory_mb}
+
+
+def _receive_body(client: RawClient) -> bytes:
     while True:
-        for kind, payload in reversed(client.frames()):
-            if kind == 1 and payload[:4] == struct.pack(">HH", 60, method_id):
+        for kind, payload in client.frames():
+            if kind == 3:
                 return payload
-
-
-def measure_blocked(cluster: Cluster, backlog: int) -> dict[str, float]:
-    """Return the time from a publish to its delivery behind a blocked group, and the largest node's memory."""
-    queue = f"blocked-{time.time_ns()}"
-    port = cluster.node("node1").amqp
-    publisher, consumer = RawClient(port), RawClient(port)
-    publisher.declare(queue, ARGUMENTS)
-    publisher.confirm()
-    batch, confirmed = publish(queue, properties("blocked"), b"x" * 100) * WINDOW, 0
-    for sent in range(WINDOW, backlog + 1, WINDOW):
-        publisher.socket.sendall(batch)
-        while confirmed < sent:
-            confirmed = struct.unpack_from(">Q", _await_method(publisher, 80), 4)[0]
-    consumer.consume(queue, WINDOW)
-    _await_method(consumer, 60)  # The first message stays unacked.
-
-    def probe_ms() -> float:
-        started_at = time.perf_counter()
-        publisher.socket.sendall(publish(queue, properties("other"), b"x"))
-        delivery = _await_method(consumer, 60)
-        elapsed_ms = (time.perf_counter() - started_at) * 1000
-        consumer.socket.sendall(method(60, 80, delivery[5 + delivery[4] :][:8] + b"\0"))
-        return round(elapsed_ms, 1)
-
-    result = {"latency_ms": max(probe_ms() for _ in range(20))}
-    leader = cluster.leader(queue)
-    started_at = time.perf_counter()
-    cluster.control.call("transfer_leadership", {"vhost": "/", "name": queue, "target": None})
-    result["latency_after_transfer_ms"] = probe_ms()
-    result["transfer_and_delivery_ms"] = round((time.perf_counter() - started_at) * 1000, 1)
-    cluster.wait_for_leader(queue, leader)
-    result["max_node_mb"] = max(resident_mb(cluster.pid(name)) for name in cluster.names)
-    publisher.socket.close()
-    consumer.socket.close()
-    return result
-
-
-def report(cluster: Cluster, seconds: float, backlog: int = BACKLOG, runs: int = 3) -> dict[str, float]:
-    """Print and return the measurements for both targets."""
-    port = cluster.node("node1").amqp
-    rates = [
-        [measure_throughput(port, seconds, is_grouped=each) for each in (False, True)] for _ in range(runs)
-    ]
-    plain, grouped = map(statistics.median, zip(*rates, strict=True))
-    result = {"plain_per_second": plain, "grouped_per_second": grouped, "ratio": round(grouped / plain, 2)}
-    result |= measure_blocked(cluster, backlog)
-    for name, value in result.items():
-        print(f"message groups: {name:28}{value:12,}", flush=True)
-    return result
 
 
 class Core:
@@ -205,18 +159,5 @@ def report_core() -> None:
         )
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.message_groups", description=__doc__)
-    parser.add_argument("--core", action="store_true")
-    parser.add_argument("--seconds", type=float, default=6)
-    parser.add_argument("--backlog", type=int, default=BACKLOG)
-    options = parser.parse_args()
-    if options.core:
-        report_core()
-        return
-    with tempfile.TemporaryDirectory() as home, Cluster(Path(home) / "mqconsole") as cluster:
-        report(cluster.start(), options.seconds, options.backlog)
-
-
 if __name__ == "__main__":
-    main()
+    report_core()

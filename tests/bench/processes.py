@@ -6,13 +6,11 @@ import os
 import time
 from pathlib import Path
 
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-
 
 def cpu_seconds(pid: int) -> float:
-    """Return the CPU time that a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(") ")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    """Return the CPU time that all threads of a process have used."""
+    # This is the clock ID from clock_getcpuclockid(3). /proc/<pid>/stat has a resolution of only 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def resident_mb(pid: int) -> int:

@@ -53,6 +53,11 @@ class Release:
         erlang = self.directory / "lib" / "erlang" / "bin"
         return os.pathsep.join([str(erlang), os.environ["PATH"]]) if erlang.is_dir() else os.environ["PATH"]
 
+    def exact_version(self) -> str:
+        """Return the version from the name of the core application, or the series if there is none."""
+        applications = (self.scripts.parent / "plugins").glob("rabbit-[0-9]*")
+        return next((path.name.removeprefix("rabbit-") for path in applications), self.series)
+
 
 REFERENCE: Final = Release(
     "4.2",
@@ -120,6 +125,10 @@ class RabbitCluster:
     def node(self, number: int) -> str:
         """Return the Erlang node name of a node."""
         return f"rabbit{number}@localhost"
+
+    def pid(self, number: int) -> int:
+        """Return the ID of the process that started a node. The Erlang VM is that process or a descendant."""
+        return self._nodes[number].pid
 
     def __enter__(self) -> Self:
         try:

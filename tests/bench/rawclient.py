@@ -40,14 +40,21 @@ START_OK = method(10, 11, long(b"") + short("PLAIN") + long(b"\x00guest\x00guest
 TUNE_OK = method(10, 31, struct.pack(">HIH", 2047, 131072, 0), 0)
 
 
+def publish_head(exchange: str, routing_key: str, properties: bytes, body_size: int) -> bytes:
+    """Encode a basic.publish and its content header. ``properties`` holds the flags and their values."""
+    arguments = b"\x00\x00" + short(exchange) + short(routing_key) + b"\x00"
+    return method(60, 40, arguments) + frame(2, 1, struct.pack(">HHQ", 60, 0, body_size) + properties)
+
+
+def body_frames(body: bytes) -> bytes:
+    """Encode a message body."""
+    starts = range(0, len(body), MAX_BODY_FRAME_BYTES)
+    return b"".join(frame(3, 1, body[at : at + MAX_BODY_FRAME_BYTES]) for at in starts)
+
+
 def publish(queue: str, properties: bytes, body: bytes) -> bytes:
-    """Encode a basic.publish to the default exchange. ``properties`` holds the flags and their values."""
-    header = struct.pack(">HHQ", 60, 0, len(body)) + properties
-    arguments = b"\x00\x00" + short("") + short(queue) + b"\x00"
-    pieces = [
-        frame(3, 1, body[at : at + MAX_BODY_FRAME_BYTES]) for at in range(0, len(body), MAX_BODY_FRAME_BYTES)
-    ]
-    return b"".join((method(60, 40, arguments), frame(2, 1, header), *pieces))
+    """Encode a message for the default exchange."""
+    return publish_head("", queue, properties, len(body)) + body_frames(body)
 
 
 def split(buffer: bytes) -> tuple[list[tuple[int, bytes]], bytes]:

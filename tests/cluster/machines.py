@@ -139,12 +139,16 @@ class Machine:
         self._process.terminate()
         self._process.wait(WAIT_TIMEOUT_S)
 
+    def pids(self) -> list[int]:
+        """Return the IDs of all processes on the machine."""
+        pids = subprocess.run(["ip", "netns", "pids", self.namespace], capture_output=True, text=True).stdout
+        return [int(pid) for pid in pids.split()]
+
     def halt(self) -> None:
         """Kill all processes on the machine. The disks are preserved."""
-        pids = subprocess.run(["ip", "netns", "pids", self.namespace], capture_output=True, text=True).stdout
-        for pid in pids.split():
+        for pid in self.pids():
             with suppress(ProcessLookupError):
-                os.kill(int(pid), 9)
+                os.kill(pid, 9)
         if self._process is not None:
             self._process.wait(WAIT_TIMEOUT_S)
 
@@ -155,10 +159,13 @@ class Machine:
 
 
 class Machines:
-    """A network of ``count`` machines. Use it as a context manager."""
+    """A network of ``count`` machines. Use it as a context manager.
 
-    def __init__(self, folder: Path, count: int = 3, mtu: int = 1500) -> None:
-        prefix = f"mq{os.getpid()}m"
+    Networks that exist at the same time in one process need different one-letter labels.
+    """
+
+    def __init__(self, folder: Path, count: int = 3, mtu: int = 1500, label: str = "m") -> None:
+        prefix = f"mq{os.getpid()}{label}"
         self._mtu = mtu
         self.all = [
             Machine(f"{prefix}{number}", f"{NETWORK}.{number}", folder / f"machine{number}")

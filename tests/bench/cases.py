@@ -1,0 +1,254 @@
+"""The catalog of what ``make bench`` measures: table rows with their targets, and sweeps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+from tests.bench import delivery_rate, message_groups
+from tests.bench.deployments import Starter, on_five_nodes, on_loopback
+from tests.bench.machines import ROUND_TRIP_MS, on_machines
+from tests.bench.results import CLASSIC, DISK, MQCONSOLE, RABBITMQ, Metrics
+from tests.bench.workloads import Trial, Workload, measure_outage, measure_queue_churn, measure_traffic
+
+KIB: Final = 1024
+MIB: Final = 1024 * KIB
+LARGE_MESSAGE_BYTES: Final = 64 * KIB
+BACKLOG_MESSAGE_BYTES: Final = 16
+SWEEP_RATE: Final = 500
+"""The messages per second at which a sweep measures latency."""
+MAX_SWEEP_BYTES_PER_S: Final = 16 * MIB
+MAX_WINDOW_BYTES: Final = 32 * MIB
+
+
+@dataclass(frozen=True)
+class Target:
+    """A bound for mqconsole's median, or for its ratio to the median of ``reference``."""
+
+    bound: float
+    reference: str | None = RABBITMQ
+    is_max: bool = False
+
+
+@dataclass(frozen=True)
+class Case:
+    """A table row or a point of a sweep."""
+
+    key: str
+    title: str
+    measure: Callable[[Trial], Metrics]
+    metric: str = "rate"
+    targets: Sequence[Target] = ()
+    """Alternatives: the row meets its target if it meets one of them."""
+    subjects: Sequence[str] = (MQCONSOLE, RABBITMQ)
+    starter: Starter = on_loopback
+    needs_new_cluster: bool = False
+    """Run on a cluster that was never suspended, because a pause changes both brokers' failure detection."""
+    max_runs: int | None = None
+    phases: int = 1
+    """The number of timed measurements in one run, for the estimate of the remaining time."""
+    setup_s: float = 0
+    """The expected setup time, for the same estimate."""
+
+
+def _throughput(workload: Workload) -> Callable[[Trial], Metrics]:
+    return partial(measure_traffic, workload=workload)
+
+
+_AWAITED: Final = Workload(window=1, prefetch=10, acks_each=True)
+_latency: Final = partial(measure_traffic, workload=Workload(), saturates=False, paced_rate=1000)
+
+TABLE: Final = (
+    Case("window", "1 publisher, 1 consumer, window 500", _throughput(Workload()), targets=[Target(4)]),
+    Case(
+        "awaited",
+        "Each confirm awaited, each message acked",
+        _throughput(_AWAITED),
+        targets=[Target(2.5)],
+        subjects=(MQCONSOLE, RABBITMQ, CLASSIC),
+    ),
+    Case(
+        "50-clients",
+        "50 such publishers, 50 consumers, prefetch 1",
+        _throughput(replace(_AWAITED, publishers=50, consumers=50, prefetch=1)),
+        targets=[Target(3)],
+        setup_s=1,
+    ),
+    Case(
+        "30-queues",
+        "30 queues, one such pair each",
+        _throughput(replace(_AWAITED, queues=30, publishers=30, consumers=30, prefetch=1)),
+        targets=[Target(3)],
+        setup_s=2,
+    ),
+    Case(
+        "fanout",
+        "Fan-out to 20 queues, each confirm awaited",
+        _throughput(replace(_AWAITED, queues=20, consumers=20, is_fanout=True)),
+        targets=[Target(3)],
+        setup_s=1,
+    ),
+    Case("exclusive", "Declare and delete an exclusive queue", measure_queue_churn, targets=[Target(3)]),
+    Case(
+        "64-kib",
+        "64 KiB messages",
+        _throughput(Workload(LARGE_MESSAGE_BYTES)),
+        targets=[Target(1.5), Target(0.8, DISK)],
+        subjects=(MQCONSOLE, RABBITMQ, DISK),
+        setup_s=1,
+    ),
+    Case(
+        "latency", "Median confirm latency at 1,000/s", _latency, "confirm_p50_ms", [Target(0.4, is_max=True)]
+    ),
+    Case(
+        "machines",
+        f"The same on three machines, {ROUND_TRIP_MS} ms round trip",
+        _latency,
+        "confirm_p50_ms",
+        [Target(0.8, is_max=True)],
+        starter=on_machines,
+    ),
+    Case(
+        "frozen-leader",
+        "Outage when the leader freezes",
+        measure_outage,
+        "outage_ms",
+        [Target(400, None, is_max=True)],
+        needs_new_cluster=True,
+        phases=2,
+    ),
+)
+
+
+def _feature(
+    key: str, title: str, measure: Callable[[Trial], Metrics], metric: str, target: Target, setup_s: float = 0
+) -> Case:
+    return Case(key, title, measure, metric, [target], [MQCONSOLE], max_runs=1, setup_s=setup_s)
+
+
+FEATURES: Final = (
+    *(
+        _feature(
+            f"delivery-rate-{rate:g}",
+            f"Deviation from an `x-delivery-rate` of {rate:,g}/s",
+            partial(delivery_rate.measure, rate=rate),
+            "deviation_percent",
+            Target(delivery_rate.MAX_DEVIATION_PERCENT, None, is_max=True),
+        )
+        for rate in delivery_rate.RATES
+    ),
+    _feature(
+        "groups",
+        f"Throughput with {message_groups.GROUPS:,} message groups, relative to a plain queue",
+        message_groups.measure_throughput,
+        "relative_percent",
+        Target(50, None),
+        setup_s=5,
+    ),
+    _feature(
+        "blocked-group",
+        "Slowest of 20 deliveries behind one million messages of a blocked group",
+        message_groups.measure_blocked,
+        "latency_ms",
+        Target(100, None, is_max=True),
+        setup_s=10,
+    ),
+    _feature(
+        "blocked-group-memory",
+        "Memory of the largest node with that backlog",
+        message_groups.measure_blocked,
+        "memory_mb",
+        Target(300, None, is_max=True),
+        setup_s=10,
+    ),
+)
+
+
+@dataclass(frozen=True)
+class Sweep:
+    """Throughput and latency against one parameter."""
+
+    key: str
+    title: str
+    description: str
+    points: Sequence[int]
+    workload: Callable[[int], Workload]
+    setup_s_per_unit: float = 0
+    starter: Starter = on_loopback
+
+    @property
+    def is_cumulative(self) -> bool:
+        """True if each point builds on the queues and messages of the previous one."""
+        return self.workload(self.points[0]).retains_queues
+
+    def case(self, point: int) -> Case:
+        workload = self.workload(point)
+        rate = min(SWEEP_RATE, MAX_SWEEP_BYTES_PER_S // workload.size)
+        return Case(
+            f"{self.key}/{point}",
+            f"{self.title}: {point:,}",
+            partial(measure_traffic, workload=workload, paced_rate=rate),
+            starter=self.starter,
+            phases=2,
+            setup_s=point * self.setup_s_per_unit,
+        )
+
+
+def _sized(size: int) -> Workload:
+    window = min(500, MAX_WINDOW_BYTES // size)
+    return Workload(size, window=window, prefetch=window)
+
+
+def _spread(queues: int) -> Workload:
+    pairs = min(queues, 3)
+    return Workload(
+        queues=queues, publishers=pairs, consumers=pairs, window=500 // pairs, retains_queues=True
+    )
+
+
+SWEEPS: Final = (
+    Sweep(
+        "size",
+        "Message size in bytes",
+        f"One publisher and one consumer. Large messages have a window of {MAX_WINDOW_BYTES // MIB} MiB, and their "
+        f"latency is measured at {MAX_SWEEP_BYTES_PER_S // MIB} MiB/s.",
+        (16, KIB, 16 * KIB, 128 * KIB, MIB),
+        _sized,
+    ),
+    Sweep(
+        "connections",
+        "Publishing connections",
+        "All publishers use one node and one queue, and wait for each confirm. One consumer has a prefetch of 500.",
+        (1, 10, 100, 1000, 5000),
+        lambda count: Workload(publishers=count, window=1),
+        setup_s_per_unit=0.003,
+    ),
+    Sweep(
+        "queues",
+        "Queues",
+        "Each node has one publisher and one consuming connection. Messages go to all queues in turn, with 500 "
+        "unconfirmed in total.",
+        (1, 10, 100, 1000, 10_000),
+        _spread,
+        setup_s_per_unit=0.015,
+    ),
+    Sweep(
+        "backlog",
+        "Backlog in messages",
+        f"Messages have {BACKLOG_MESSAGE_BYTES} bytes. The consumer acknowledges one old message for each new one, "
+        "so the backlog stays constant.",
+        (1000, 100_000, 1_000_000, 10_000_000),
+        lambda count: Workload(BACKLOG_MESSAGE_BYTES, backlog=count, retains_queues=True),
+        setup_s_per_unit=0.00002,
+    ),
+    Sweep(
+        "replicas",
+        "Replicas",
+        "One publisher and one consumer on a cluster of five nodes.",
+        (1, 3, 5),
+        lambda count: Workload(arguments={"x-quorum-initial-group-size": count}),
+        starter=on_five_nodes,
+    ),
+)

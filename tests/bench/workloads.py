@@ -1,0 +1,369 @@
+"""The measurements. Each returns metrics, or raises ``MeasurementError`` if the broker fails."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import statistics
+import struct
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from brokers.engine.core.amqp.table import encode_table
+from tests.bench.deployments import Deployment
+from tests.bench.load import NS_PER_S, PERSISTENT, Consumer, Loop, MeasurementError, Publisher
+from tests.bench.rawclient import RawClient, long, method, short
+from tests.bench.results import Metrics, percentile
+
+T = TypeVar("T")
+
+FANOUT_EXCHANGE: Final = "amq.fanout"
+RETAINED_PREFIX: Final = "retained"
+DECLARING_CONNECTIONS: Final = 12
+FILL_WINDOW: Final = 5000
+DISK_WRITE_BYTES: Final = 4 << 20
+
+
+@dataclass(frozen=True)
+class Limits:
+    seconds: float = 3.0
+    """The duration of a measurement, without its warm-up."""
+    setup_s: float = 100.0
+    """The time for declaring queues, connecting, or building a backlog."""
+    response_s: float = 30.0
+    """The time for a reply, and for the outstanding confirms and deliveries after a measurement."""
+
+    @property
+    def warmup_s(self) -> float:
+        return self.seconds / 3
+
+
+@dataclass(frozen=True)
+class Workload:
+    """Publishers and consumers of persistent messages, each on its own connection."""
+
+    size: int = 1024
+    queues: int = 1
+    publishers: int = 1
+    consumers: int = 1
+    window: int = 500
+    """Unconfirmed messages per publisher."""
+    prefetch: int = 500
+    acks_each: bool = False
+    is_fanout: bool = False
+    backlog: int = 0
+    retains_queues: bool = False
+    """Leave the queues and their backlog to the next point of a sweep."""
+    arguments: Mapping[str, str | int | float] = field(default_factory=dict)
+    properties: Sequence[bytes] = (PERSISTENT,)
+    """The encoded properties that the messages have in turn."""
+
+
+class Trial:
+    """One measurement on one cluster. ``close`` closes its connections."""
+
+    def __init__(self, deployment: Deployment, limits: Limits, queue_type: str = "quorum") -> None:
+        self.deployment = deployment
+        self.limits = limits
+        self.queue_type = queue_type
+        self._setup_deadline = time.monotonic() + limits.setup_s
+        self._sockets = ExitStack()
+
+    def close(self) -> None:
+        self._sockets.close()
+
+    def connect(self, node: int = 0) -> RawClient:
+        client = self.deployment.nodes[node % len(self.deployment.nodes)].connect()
+        self._sockets.enter_context(client.socket).settimeout(self.limits.response_s)
+        return client
+
+    @property
+    def setup_remaining_s(self) -> float:
+        return self._setup_deadline - time.monotonic()
+
+    def check_setup_time(self, done: int, total: int, description: str) -> None:
+        """Raise ``MeasurementError`` with the progress so far if the setup has exceeded its time limit."""
+        if done < total and self.setup_remaining_s <= 0:
+            raise MeasurementError(
+                f"{done:,} of {total:,} {description} within the time limit of {self.limits.setup_s:g} s"
+            )
+
+    def declare(self, queues: Sequence[str], arguments: Mapping[str, object], first: int = 0) -> None:
+        """Declare the queues from index ``first`` on. Queue i is declared through node i, modulo the nodes."""
+        table = encode_table({"x-queue-type": self.queue_type, **arguments})
+        clients = [self.connect(at) for at in range(first, len(queues))[:DECLARING_CONNECTIONS]]
+        for start in range(first, len(queues), DECLARING_CONNECTIONS):
+            self.check_setup_time(start, len(queues), "queues declared")
+            batch = list(zip(clients, queues[start : start + DECLARING_CONNECTIONS], strict=False))
+            for client, queue in batch:
+                client.socket.sendall(method(50, 10, b"\0\0" + short(queue) + b"\x02" + table))
+            for client, _ in batch:
+                client.expect(50, 11)
+
+    @contextmanager
+    def temporary_queues(self, count: int, arguments: Mapping[str, object]) -> Iterator[list[str]]:
+        """Declare queues, and delete them after a success. After a failure, the cluster is discarded."""
+        queues = [f"bench-{time.time_ns()}-{number}" for number in range(count)]
+        self.declare(queues, arguments)
+        yield queues
+        self.close()
+        client = self.connect()
+        for queue in queues:
+            client.call(50, 40, b"\0\0" + short(queue) + b"\0", 50, 41)
+
+    def count_ready(self, queue: str, node: int = 0) -> int:
+        client = self.connect(node)
+        with client.socket:
+            reply = client.call(50, 10, b"\0\0" + short(queue) + b"\x01" + long(b""), 50, 11)
+        return int.from_bytes(reply[-8:-4])
+
+    def wait_for_ready(self, queue: str, expected: range) -> None:
+        """Raise ``MeasurementError`` unless the number of ready messages settles within ``expected``."""
+        deadline = time.monotonic() + self.limits.response_s
+        while (ready := self.count_ready(queue)) not in expected:
+            if time.monotonic() > deadline:
+                raise MeasurementError(f"the queue has {ready:,} messages instead of {expected.start:,}")
+            time.sleep(0.1)
+
+
+class CpuMeter:
+    """Measures the CPU time of the load generator and of each node from its creation."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self._nodes = deployment.nodes
+        self._nodes_s = [node.cpu_seconds() for node in self._nodes]
+        self._own_s, self._started_at = time.process_time(), time.perf_counter()
+
+    def metrics(self, messages: float) -> Metrics:
+        """Return the rate of ``messages`` and the CPU time for each of them, the busiest node first."""
+        elapsed_s, own_s = time.perf_counter() - self._started_at, time.process_time() - self._own_s
+        if not messages:
+            raise MeasurementError(f"no message was both confirmed and delivered in {elapsed_s:.1f} s")
+        used_s = [node.cpu_seconds() - start for node, start in zip(self._nodes, self._nodes_s, strict=True)]
+        return {
+            "rate": messages / elapsed_s,
+            "generator_cores": own_s / elapsed_s,
+            **{f"node{at}_cpu_us": s / messages * 1e6 for at, s in enumerate(sorted(used_s)[::-1], 1)},
+        }
+
+
+def _share(items: Sequence[T], client: int, clients: int) -> Sequence[T]:
+    """Return the items of one of ``clients`` clients. If there are more clients than items, they share items."""
+    return items[client % len(items) :: clients]
+
+
+class Traffic:
+    """The connected clients of a workload. A client uses the node through which its first queue was declared."""
+
+    def __init__(
+        self, trial: Trial, workload: Workload, queues: Sequence[str], loop: Loop, has_messages: bool
+    ) -> None:
+        self._has_messages = has_messages
+        self._trial, self._workload, self.loop = trial, workload, loop
+        self._copies = len(queues) if workload.is_fanout else 1
+        for number in range(workload.publishers):
+            trial.check_setup_time(number, workload.publishers, "publishers connected")
+            self._add_publisher(number % len(queues), _share(queues, number, workload.publishers))
+        for number in range(workload.consumers):
+            self._add_consumer(number % len(queues), _share(queues, number, workload.consumers))
+
+    def _add_publisher(self, node: int, queues: Sequence[str]) -> None:
+        workload, client = self._workload, self._trial.connect(node)
+        client.confirm()
+        routes = [(FANOUT_EXCHANGE, "")] if workload.is_fanout else [("", queue) for queue in queues]
+        targets = [(*route, properties) for route in routes for properties in workload.properties]
+        self.loop.publishers.append(Publisher(self.loop, client.socket, targets, workload.size))
+
+    def _add_consumer(self, node: int, queues: Sequence[str]) -> None:
+        workload, client = self._workload, self._trial.connect(node)
+        client.call(60, 10, struct.pack(">IHB", 0, workload.prefetch, 0), 60, 11)
+        for number, queue in enumerate(queues):
+            self._trial.check_setup_time(number, len(queues), "consumers of a connection started")
+            if workload.is_fanout:
+                binding = short(queue) + short(FANOUT_EXCHANGE) + short("")
+                client.call(50, 20, b"\0\0" + binding + b"\0" + long(b""), 50, 21)
+            consume = b"\0\0" + short(queue) + short(str(number))
+            if (
+                self._has_messages
+            ):  # No-wait, or the blocking client would read deliveries along with the reply.
+                client.socket.sendall(method(60, 20, consume + b"\x08" + long(b"")))
+            else:
+                client.call(60, 20, consume + b"\0" + long(b""), 60, 21)
+        consumer = Consumer(self.loop, client.socket, workload.size, acks_each=workload.acks_each)
+        self.loop.consumers.append(consumer)
+
+    def saturate(self) -> Metrics:
+        """Keep every publisher's window full. The rate is the lower of the confirm rate and the delivery rate."""
+        loop, limits = self.loop, self._trial.limits
+        loop.set_window(self._workload.window)
+        loop.run_for(limits.warmup_s)
+        confirmed, delivered, meter = loop.confirmed, loop.delivered, CpuMeter(self._trial.deployment)
+        loop.run_for(limits.seconds)
+        metrics = meter.metrics(min(loop.confirmed - confirmed, (loop.delivered - delivered) / self._copies))
+        self.finish()
+        return metrics
+
+    def pace(self, rate: float) -> Metrics:
+        """Publish ``rate`` messages per second, and return the times from a publish to its confirm and delivery."""
+        loop, limits = self.loop, self._trial.limits
+        loop.confirms.clear()
+        loop.deliveries.clear()
+        warmup, count = int(rate * limits.warmup_s), max(1, int(rate * limits.seconds))
+        loop.run_paced(rate, warmup, warmup_start_ns := time.perf_counter_ns())
+        start_ns, meter = warmup_start_ns + round(warmup * NS_PER_S / rate), CpuMeter(self._trial.deployment)
+        lags_ns = loop.run_paced(rate, count, start_ns)
+        metrics = meter.metrics(count) | {"send_lag_p50_ms": statistics.median(lags_ns) / 1e6}
+        self.finish()
+        # Behind a backlog, the delivered messages are older than this measurement.
+        events = {"confirm": loop.confirms} | ({} if loop.holds_backlog else {"delivery": loop.deliveries})
+        for name, batches in events.items():
+            latencies_ns = sorted(at - due for at, batch in batches for due in batch if due >= start_ns)
+            metrics[f"{name}_p50_ms"] = percentile(latencies_ns, 0.5) / 1e6
+            metrics[f"{name}_p99_ms"] = percentile(latencies_ns, 0.99) / 1e6
+        return metrics
+
+    def finish(self) -> None:
+        """Stop publishing, and verify that every message is confirmed, and delivered once from each queue."""
+        loop, timeout_s = self.loop, self._trial.limits.response_s
+        loop.set_window(0)
+        expected = loop.published * self._copies if loop.consumers else 0
+        if not loop.run_until(
+            lambda: loop.confirmed == loop.published and loop.delivered >= expected, timeout_s
+        ):
+            raise MeasurementError(
+                f"{loop.confirmed:,} of {loop.published:,} confirms and {loop.delivered:,} of {expected:,} "
+                f"deliveries had arrived {timeout_s:g} s after the last publish"
+            )
+        is_intact = loop.delivered_checksum == loop.published_checksum * self._copies
+        if loop.consumers and not loop.holds_backlog and not is_intact:
+            raise MeasurementError(
+                f"the {loop.delivered:,} deliveries are not the {expected:,} expected messages"
+            )
+
+
+@contextmanager
+def connect_traffic(
+    trial: Trial, workload: Workload, queues: Sequence[str], *, has_messages: bool = False
+) -> Iterator[Traffic]:
+    """Connect the clients of ``workload``. Pass ``has_messages`` if the queues are not empty."""
+    loop = Loop(holds_backlog=bool(workload.backlog))
+    gc.disable()  # A collection would pause the generator and appear as the broker's latency.
+    try:
+        with closing(loop.epoll):
+            yield Traffic(trial, workload, queues, loop, has_messages)
+    finally:
+        gc.enable()
+
+
+def fill(trial: Trial, queue: str, count: int, size: int, properties: bytes = PERSISTENT) -> None:
+    """Publish to ``queue`` until it has ``count`` messages."""
+    present = trial.count_ready(queue)
+    with connect_traffic(trial, Workload(size, consumers=0, properties=[properties]), [queue]) as traffic:
+        loop = traffic.loop
+        while (missing := count - present - loop.published) > 0:
+            trial.check_setup_time(present + loop.confirmed, count, "messages stored")
+            if loop.published - loop.confirmed <= FILL_WINDOW // 2:
+                loop.publishers[0].publish(min(missing, FILL_WINDOW // 2), 0)
+            else:
+                loop.poll(1)
+            loop.confirms.clear()
+        traffic.finish()
+
+
+@contextmanager
+def _queues_for(trial: Trial, workload: Workload) -> Iterator[list[str]]:
+    if not workload.retains_queues:
+        with trial.temporary_queues(workload.queues, workload.arguments) as queues:
+            yield queues
+        return
+    queues = [f"{RETAINED_PREFIX}-{number}" for number in range(workload.queues)]
+    trial.declare(queues, workload.arguments, first=trial.deployment.retained_queues)
+    trial.deployment.retained_queues = len(queues)
+    yield queues
+
+
+def measure_traffic(
+    trial: Trial, workload: Workload, *, saturates: bool = True, paced_rate: float | None = None
+) -> Metrics:
+    """Measure the latency at ``paced_rate``, if given, and the max throughput, if ``saturates``."""
+    metrics: Metrics = {}
+    with _queues_for(trial, workload) as queues:
+        if workload.backlog:
+            fill(trial, queues[0], workload.backlog, workload.size)
+        with connect_traffic(trial, workload, queues, has_messages=bool(workload.backlog)) as traffic:
+            if paced_rate:
+                metrics |= traffic.pace(paced_rate)
+            if saturates:
+                metrics |= traffic.saturate()
+        if workload.backlog:
+            trial.close()
+            trial.wait_for_ready(queues[0], range(workload.backlog, workload.backlog + 1))
+    if trial.deployment.round_trip_ms:
+        metrics["round_trip_ms"] = trial.deployment.round_trip_ms
+    return metrics
+
+
+def measure_queue_churn(trial: Trial) -> Metrics:
+    """Declare and delete a server-named exclusive queue, one after another."""
+    client = trial.connect()
+
+    def churn(seconds: float) -> int:
+        count, deadline = 0, time.perf_counter() + seconds
+        while time.perf_counter() < deadline:
+            reply = client.call(50, 10, b"\0\0" + short("") + b"\x04" + long(b""), 50, 11)
+            client.call(50, 40, b"\0\0" + reply[: 1 + reply[0]] + b"\0", 50, 41)
+            count += 1
+        return count
+
+    churn(trial.limits.warmup_s)
+    meter = CpuMeter(trial.deployment)
+    return meter.metrics(churn(trial.limits.seconds))
+
+
+def measure_outage(trial: Trial) -> Metrics:
+    """Freeze the leader's node with SIGSTOP, and return the longest wait for a confirm on another node."""
+    queue = "outage"
+    trial.declare([queue], {})
+    leader = trial.deployment.leader_of(queue)
+    client = trial.connect(leader + 1)
+    client.confirm()
+    message, waits_s = client.publish_frames(queue, b"x" * 1024), []
+
+    def publish_for(seconds: float) -> None:
+        deadline = time.perf_counter() + seconds
+        while (sent_at := time.perf_counter()) < deadline:
+            client.socket.sendall(message)
+            client.expect(60, 80)
+            waits_s.append(time.perf_counter() - sent_at)
+
+    publish_for(trial.limits.seconds)
+    before = len(waits_s)
+    trial.deployment.nodes[leader].send_signal(signal.SIGSTOP)
+    publish_for(trial.limits.seconds)
+    trial.deployment.resume()
+    # A broker may store the message that was in flight twice.
+    trial.wait_for_ready(queue, range(len(waits_s), len(waits_s) + 2))
+    return {"outage_ms": max(waits_s[before:]) * 1000}
+
+
+def measure_disk(limits: Limits, size: int, replicas: int = 3) -> Metrics:
+    """Return the messages per second that the disk can store if each replica only appends and syncs."""
+    block, started_at = os.urandom(DISK_WRITE_BYTES), time.perf_counter()
+
+    def append(_replica: int) -> tuple[int, float]:
+        with tempfile.TemporaryFile() as file:
+            while time.perf_counter() - started_at < limits.seconds:
+                file.write(block)
+                file.flush()
+                os.fdatasync(file)
+            return file.tell(), time.perf_counter() - started_at
+
+    with ThreadPoolExecutor(replicas) as threads:
+        written_bytes, elapsed_s = zip(*threads.map(append, range(replicas)), strict=True)
+    return {"rate": sum(written_bytes) / replicas / size / max(elapsed_s)}
