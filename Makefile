@@ -9,7 +9,7 @@ IMAGE ?= mqconsole
 CONTAINER_ENGINE ?= $(if $(shell command -v docker),docker,podman)
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test pytest test-integration soak soak-seed soak-consensus soak-simulations soak-histories soak-processes soak-rabbitmq soak-differential soak-releases rabbitmq bench bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test pytest test-integration soak soak-seed soak-consensus soak-simulations soak-histories soak-processes soak-rabbitmq soak-differential soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
@@ -20,7 +20,8 @@ help:
 	@echo "make test-integration  test with real clusters, a browser and RabbitMQ; reports missing prerequisites"
 	@echo "make soak   run fault injection and older RabbitMQ releases (hours); SEED=n reproduces a run, SEEDS=n sets its length"
 	@echo "make lint   run the linters"
-	@echo "make bench  benchmark throughput, startup and idle memory, compared with RabbitMQ 4.2 if that can be installed"
+	@echo "make bench  benchmark beside RabbitMQ 4.2 (about 25 minutes) and update docs/performance.md; BENCH_ARGS=--help lists options"
+	@echo "make bench-startup  benchmark the first start and the idle memory"
 	@echo "make bench-console  benchmark the console with 10,000 queues and 200 open browsers"
 	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
 	@echo "make docs   build the documentation site into site/"
@@ -168,8 +169,10 @@ soak-releases: $(TRANSLATIONS) rabbitmq
 	@sh requirements/debian.sh soak
 	@$(PYTEST) --tier soak --ignore tests/peers/chaos.py $(PYTEST_ARGS)
 
-bench: rabbitmq $(ASSETS) $(TRANSLATIONS)
+bench: rabbitmq
 	$(BIN)/python -m tests.bench $(BENCH_ARGS)
+
+bench-startup: rabbitmq $(ASSETS) $(TRANSLATIONS)
 	$(BIN)/python -m tests.bench.startup
 
 bench-console: $(VENV)/.dev-installed

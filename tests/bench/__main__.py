@@ -18,11 +18,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from brokers.supervisor.child import PROJECT_ROOT
-from tests.bench import rabbitmq, results, runner
+from tests.bench import rabbitmq, report, results, runner
 from tests.bench.cases import FEATURES, TABLE
 from tests.bench.workloads import Limits
-
-RESULTS_FILE = "benchmarks.json"
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -79,8 +77,14 @@ def measure(options: argparse.Namespace, path: Path) -> results.Results:
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parse_arguments(arguments)
     options.output.mkdir(parents=True, exist_ok=True)
-    path = options.output / RESULTS_FILE
+    path = options.output / results.RESULTS_FILE
     measured = {} if options.render else measure(options, path)
+    stored = results.load(path)
+    report.write(stored, options.output)
+    for cases in (TABLE, FEATURES):
+        if table := report.render_targets(cases, stored if options.render else measured):
+            print(f"\n{table}")
+    print(f"\nWrote {path} and {options.output / report.PAGE_FILE}")
     rows = [case for case in (*TABLE, *FEATURES) if case.key in measured]
     return int(any(measured[case.key].error(results.MQCONSOLE) for case in rows))
 

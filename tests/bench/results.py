@@ -13,6 +13,14 @@ MQCONSOLE: Final = "mqconsole"
 RABBITMQ: Final = "rabbitmq"
 CLASSIC: Final = "rabbitmq-classic"
 DISK: Final = "disk"
+LABELS: Final = {
+    MQCONSOLE: "mqconsole",
+    RABBITMQ: "RabbitMQ",
+    CLASSIC: "unreplicated RabbitMQ classic queue",
+    DISK: "disk's limit",
+}
+
+RESULTS_FILE: Final = "benchmarks.json"
 
 Metrics = dict[str, float]
 """Values by name. A name ends with its unit, except for ``rate``, which is per second."""

@@ -1,0 +1,45 @@
+"""Smoke tests of ``make bench`` on real nodes. The measurements are too short to mean anything."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.bench import results
+from tests.bench.__main__ import main
+from tests.bench.deployments import on_loopback
+from tests.bench.load import MeasurementError
+from tests.bench.results import MQCONSOLE
+from tests.bench.workloads import Limits, Trial, Workload, connect_traffic, fill
+
+
+def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
+    options = "--only latency connections --max-point 1 --runs 1 --seconds 1 --no-rabbitmq"
+
+    assert main([*options.split(), "--output", str(tmp_path)]) == 0
+
+    stored = results.load(tmp_path / results.RESULTS_FILE)
+    assert list(stored) == ["latency", "connections/1"]
+    assert stored["latency"].median(MQCONSOLE, "node3_cpu_us")
+    assert "| Median confirm latency at 1,000/s |" in (tmp_path / "performance.md").read_text()
+    assert (tmp_path / "img" / "bench-connections.svg").exists()
+
+
+def test_missing_and_foreign_messages_fail_a_measurement() -> None:
+    with on_loopback(MQCONSOLE, nodes=1) as deployment, closing(Trial(deployment, Limits())) as trial:
+        trial.declare(["foreign"], {})
+        fill(trial, "foreign", 1, Workload().size)
+        with connect_traffic(trial, Workload(), ["foreign"], has_messages=True) as traffic:
+            traffic.loop.publishers[0].publish(1, due_ns=1)
+            assert traffic.loop.run_until(lambda: traffic.loop.delivered == 2, trial.limits.response_s)
+            with pytest.raises(MeasurementError, match="2 deliveries are not the 1 expected"):
+                traffic.finish()
+
+        trial.declare(["lossy"], {})
+        with connect_traffic(trial, Workload(), ["lossy"]) as traffic:
+            traffic.loop.published += 1
+            trial.limits = Limits(response_s=0.1)
+            with pytest.raises(MeasurementError, match="0 of 1 deliveries"):
+                traffic.finish()

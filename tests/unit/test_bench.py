@@ -1,0 +1,152 @@
+"""The benchmark's frame parsing, planning and rendering, without brokers. All results here are test data."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from brokers.supervisor.child import PROJECT_ROOT
+from tests.bench import report, results, runner
+from tests.bench.cases import TABLE
+from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publisher
+from tests.bench.rawclient import frame, method
+from tests.bench.results import CLASSIC, DISK, MQCONSOLE, RABBITMQ, Result, Run
+
+CASES = {case.key: case for case in TABLE}
+FAILED = Run(error="12 of 100 queues declared")
+Wire = tuple[Loop, socket.socket, socket.socket]
+
+
+def result_of(metric: str, values: dict[str, float]) -> Result:
+    return Result(runs={subject: [Run({metric: value})] for subject, value in values.items()})
+
+
+def point(rate: float, latency_ms: float) -> list[Run]:
+    return [Run({"rate": rate, "confirm_p50_ms": latency_ms, "confirm_p99_ms": 2 * latency_ms})]
+
+
+@pytest.fixture
+def wire() -> Iterator[Wire]:
+    """A loop, the generator's end of a connection, and the broker's end."""
+    loop, (client, broker) = Loop(), socket.socketpair()
+    with closing(loop.epoll), client, broker:
+        yield loop, client, broker
+
+
+@pytest.mark.parametrize("read_bytes", [1, 7, 16, 1000])
+def test_consumer_counts_messages_however_the_stream_is_split(wire: Wire, read_bytes: int) -> None:
+    loop, client, broker = wire
+    consumer = Consumer(loop, client, 20, acks_each=True)
+    head = method(60, 60, bytes(13)) + frame(2, 1, struct.pack(">HHQH", 60, 0, 20, 0))
+    stream = b"".join(head + frame(3, 1, due.to_bytes(8) + b"xx") + frame(3, 1, b"x" * 10) for due in (5, 6))
+
+    for at in range(0, len(stream), read_bytes):
+        broker.sendall(stream[at : at + read_bytes])
+        consumer.read()
+
+    assert (loop.delivered, loop.delivered_checksum) == (2, 11)
+    assert broker.recv(100) == b"".join(method(60, 80, struct.pack(">QB", tag, 0)) for tag in (1, 2))
+
+
+def test_publisher_counts_out_of_order_confirms_once_and_fails_on_a_nack(wire: Wire) -> None:
+    loop, client, broker = wire
+    publisher = Publisher(loop, client, [("", "queue", PERSISTENT)], 16)
+    for due_ns in range(1, 6):
+        publisher.publish(1, due_ns)
+
+    broker.sendall(b"".join(method(60, 80, struct.pack(">QB", *ack)) for ack in ((2, 0), (3, 1), (4, 0))))
+    publisher.read()
+
+    assert [sorted(batch) for _, batch in loop.confirms] == [[2], [1, 3], [4]]
+    broker.sendall(method(60, 120, struct.pack(">QB", 5, 0)))
+    with pytest.raises(MeasurementError, match="nack"):
+        publisher.read()
+
+
+def test_plan_alternates_the_subjects_of_a_row() -> None:
+    steps = runner.plan(["awaited"], 2, has_rabbitmq=True, max_point=0)
+
+    assert [step.subject for step in steps] == [MQCONSOLE, RABBITMQ, CLASSIC] * 2
+
+
+def test_published_errors_contain_no_paths() -> None:
+    assert runner.describe_error(OSError("see /tmp/bench-1/a.log\nmore")) == "OSError: see <path>"
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "expected"),
+    [
+        ("window", {MQCONSOLE: 400, RABBITMQ: 100}, "met"),
+        ("window", {MQCONSOLE: 399, RABBITMQ: 100}, "**missed**"),
+        ("window", {MQCONSOLE: 400}, "not compared"),
+        ("latency", {MQCONSOLE: 2, RABBITMQ: 5}, "met"),
+        ("latency", {MQCONSOLE: 3, RABBITMQ: 5}, "**missed**"),
+        ("64-kib", {MQCONSOLE: 100, RABBITMQ: 100, DISK: 120}, "met"),
+        ("64-kib", {MQCONSOLE: 100, RABBITMQ: 100, DISK: 130}, "**missed**"),
+        ("frozen-leader", {MQCONSOLE: 401, RABBITMQ: 9000}, "**missed**"),
+    ],
+)
+def test_verdict(key: str, values: dict[str, float], expected: str) -> None:
+    assert report.verdict(CASES[key], result_of(CASES[key].metric, values)) == expected
+
+
+def test_table_shows_medians_failures_and_skipped_rows() -> None:
+    window = Result(
+        runs={MQCONSOLE: [*point(9, 1), *point(41_234, 1), *point(50_000, 1)], RABBITMQ: point(1e4, 1)}
+    )
+    fanout = Result(runs={MQCONSOLE: [*point(900, 1), FAILED], RABBITMQ: point(100, 1)})
+    stored = {"window": window, "fanout": fanout, "machines": Result(skip_reason="root is required")}
+
+    table = report.render_targets(TABLE, stored)
+
+    assert "| 41,200/s | 10,000/s | 4.12 | ≥ 4 | met |" in table
+    assert "| failed | 100/s |  | ≥ 3 | **missed** |" in table
+    assert f"mqconsole: `{FAILED.error}`" in table
+    assert "skipped, because root is required" in table
+
+
+def test_sweep_shows_losses_and_failures_and_renders_reproducibly(tmp_path: Path) -> None:
+    stored = {
+        "queues/1": Result(runs={MQCONSOLE: point(300, 1), RABBITMQ: point(100, 2)}),
+        "queues/10": Result(runs={MQCONSOLE: point(50, 3), RABBITMQ: point(100, 2)}),
+        "queues/100": Result(runs={MQCONSOLE: point(40, 3), RABBITMQ: [FAILED]}),
+        "backlog/1000": Result(runs={MQCONSOLE: [FAILED], RABBITMQ: [FAILED]}),
+    }
+    paths = [tmp_path / "performance.md", tmp_path / "img" / "bench-queues.svg"]
+
+    report.write(stored, tmp_path)
+    page, plot = (path.read_text() for path in paths)
+    report.write(stored, tmp_path)
+
+    assert "| Queues | 10 | 10 | 10 | none |" in page
+    assert f"- At 100, RabbitMQ: `{FAILED.error}`" in page
+    assert "RabbitMQ failed or timed out" in plot
+    assert [path.read_text() for path in paths] == [page, plot]
+
+
+def test_rerun_replaces_only_its_own_rows_and_sweeps(tmp_path: Path) -> None:
+    old, new = result_of("rate", {MQCONSOLE: 1}), Result(runs={MQCONSOLE: [FAILED]})
+    path = tmp_path / results.RESULTS_FILE
+
+    results.save(results.merge({"window": old, "size/16": old, "size/1024": old}, {"size/16": new}), path)
+
+    assert results.load(path) == {"window": old, "size/16": new}
+
+
+def test_page_without_markers_is_rejected() -> None:
+    with pytest.raises(ValueError, match="add the lines <!-- begin table"):
+        report.render_page("# Performance\n", {})
+
+
+def test_performance_page_matches_the_stored_results() -> None:
+    docs = PROJECT_ROOT / "docs"
+    page = (docs / report.PAGE_FILE).read_text(encoding="utf-8")
+
+    rendered = report.render_page(page, results.load(docs / results.RESULTS_FILE))
+
+    assert page == rendered, "run: python -m tests.bench --render"
