@@ -11,6 +11,7 @@ import math
 import os
 import platform
 import resource
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -56,6 +57,7 @@ def describe_conditions(limits: Limits, *, has_rabbitmq: bool) -> dict[str, str]
         "Python": platform.python_version(),
         "RabbitMQ": rabbitmq.REFERENCE.exact_version() if has_rabbitmq else "not measured",
         "Measurement": f"{limits.seconds:g} s after a warm-up of {limits.warmup_s:.2g} s",
+        "Setup limit": f"{limits.setup_s:g} s",
     }
 
 
@@ -90,4 +92,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    # Clean up as after Ctrl-C, because a suspended cluster cannot exit with its parent.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     sys.exit(main())

@@ -238,7 +238,7 @@ SWEEPS: Final = (
         "backlog",
         "Backlog in messages",
         f"Messages have {BACKLOG_MESSAGE_BYTES} bytes. The consumer acknowledges one old message for each new one, "
-        "so the backlog stays constant.",
+        "so the backlog does not shrink.",
         (1000, 100_000, 1_000_000, 10_000_000),
         lambda count: Workload(BACKLOG_MESSAGE_BYTES, backlog=count, retains_queues=True),
         setup_s_per_unit=0.00002,

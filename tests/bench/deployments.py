@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
+from typing import Final
 
 from tests.bench.processes import cpu_seconds, descendants
 from tests.bench.rabbitmq import RabbitCluster
@@ -17,20 +19,29 @@ from tests.bench.rawclient import RawClient
 from tests.bench.results import MQCONSOLE
 from tests.cluster.harness import Cluster
 
+IDLE_CORES: Final = 0.15
+IDLE_POLL_INTERVAL_S: Final = 0.1
+IDLE_TIMEOUT_S: Final = 3.0
+
 
 @dataclass
 class Node:
     port: int
-    pids: Sequence[int]
+    list_pids: Callable[[], list[int]]
     inside: Callable[[], AbstractContextManager[None]] = nullcontext
     """Enters the network namespace of the node's machine."""
+
+    @cached_property
+    def pids(self) -> list[int]:
+        """The processes whose CPU time counts. Listing them during a measurement would delay the load."""
+        return self.list_pids()
 
     def connect(self) -> RawClient:
         with self.inside():
             return RawClient(self.port)
 
     def send_signal(self, number: signal.Signals) -> None:
-        for pid in self.pids:
+        for pid in self.list_pids():  # A stored ID may belong to another process by now.
             with suppress(ProcessLookupError):  # A helper process has exited.
                 os.kill(pid, number)
 
@@ -64,6 +75,15 @@ class Deployment:
             node.send_signal(signal.SIGCONT)
         self.wait_until_ready()
 
+    def wait_until_idle(self) -> None:
+        """Let the nodes clean up after the previous measurement. With many queues, they are never idle."""
+        deadline = time.monotonic() + IDLE_TIMEOUT_S
+        while time.monotonic() < deadline:
+            before_s = sum(node.cpu_seconds() for node in self.nodes)
+            time.sleep(IDLE_POLL_INTERVAL_S)
+            if sum(node.cpu_seconds() for node in self.nodes) - before_s < IDLE_CORES * IDLE_POLL_INTERVAL_S:
+                return
+
 
 Starter = Callable[[str], AbstractContextManager[Deployment]]
 """Starts a cluster of the named broker."""
@@ -84,12 +104,17 @@ def on_loopback(broker: str, nodes: int = 3) -> Iterator[Deployment]:
         else:
             with RabbitCluster(home, nodes) as rabbit:
                 yield Deployment(
-                    [Node(port, process_tree(rabbit.pid(at))) for at, port in enumerate(rabbit.ports)]
+                    [
+                        Node(port, partial(process_tree, rabbit.pid(at)))
+                        for at, port in enumerate(rabbit.ports)
+                    ]
                 )
 
 
 def from_cluster(cluster: Cluster) -> Deployment:
-    nodes = [Node(cluster.node(name).amqp, [cluster.pid(name)]) for name in cluster.names]
+    nodes = [
+        Node(cluster.node(name).amqp, partial(process_tree, cluster.pid(name))) for name in cluster.names
+    ]
     return Deployment(
         nodes, cluster.wait_until_complete, lambda queue: cluster.names.index(cluster.leader(queue))
     )
@@ -116,6 +141,7 @@ class Pool:
             self.suspend()
             self._active = deployment
             deployment.resume()
+        deployment.wait_until_idle()
         return deployment
 
     def suspend(self) -> None:
@@ -129,7 +155,10 @@ class Pool:
             deployment, stack = self._running.pop((starter, broker))
             if deployment is self._active:
                 self._active = None
-            stack.close()
+            with stack:
+                # Erlang's helper processes exit with their node only if they are not suspended.
+                for node in deployment.nodes:
+                    node.send_signal(signal.SIGKILL)
 
     def close(self) -> None:
         with ExitStack() as stack:

@@ -48,7 +48,7 @@ def on_machines(broker: str) -> Iterator[Deployment]:
         else:
             for machine in machines.all:
                 _start_rabbitmq(machine, [] if machine is first else [first, machine])
-        nodes = [Node(AMQP_PORT, machine.pids(), machine.inside) for machine in machines.all]
+        nodes = [Node(AMQP_PORT, machine.pids, machine.inside) for machine in machines.all]
         deployment = Deployment(nodes, round_trip_ms=round_trip_ms)
         if broker == MQCONSOLE:
             deployment.wait_until_ready = lambda: until_ready(

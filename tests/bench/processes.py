@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -43,6 +44,8 @@ def proportional_mb(pid: int) -> float:
 
 def descendants(pid: int) -> list[int]:
     """Return the IDs of a process's children, of their children, and so on."""
-    files = Path(f"/proc/{pid}/task").glob("*/children")
-    children = [int(child) for file in files for child in file.read_text(encoding="ascii").split()]
+    children: list[int] = []
+    for file in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has exited.
+            children += map(int, file.read_text(encoding="ascii").split())
     return [member for child in children for member in (child, *descendants(child))]

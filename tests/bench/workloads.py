@@ -233,6 +233,8 @@ class Traffic:
         loop, timeout_s = self.loop, self._trial.limits.response_s
         loop.set_window(0)
         expected = loop.published * self._copies if loop.consumers else 0
+        if loop.holds_backlog:  # A full prefetch window shows that the broker has processed every ack.
+            expected += self._workload.prefetch
         if not loop.run_until(
             lambda: loop.confirmed == loop.published and loop.delivered >= expected, timeout_s
         ):
