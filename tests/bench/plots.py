@@ -47,7 +47,7 @@ def _draw_series(
 def _finish(axes: Axes, points: dict[int, Result], x_label: str, title: str) -> None:
     if axes.lines:
         low, high = axes.dataLim.intervaly
-        axes.set(yscale="log", ylim=(low / 2, high * 2))
+        axes.set(yscale="log", ylim=(low / 3, high * 1.5))
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 100 * low else (1,)))
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))
     axes.yaxis.set_minor_formatter(NullFormatter())
