@@ -205,6 +205,8 @@ class Traffic:
         loop.run_for(limits.warmup_s)
         confirmed, delivered, meter = loop.confirmed, loop.delivered, CpuMeter(self._trial.deployment)
         loop.run_for(limits.seconds)
+        # A stall lowers the rate. It is a failure only if it outlasts the time limit.
+        loop.run_until(lambda: loop.confirmed > confirmed and loop.delivered > delivered, limits.response_s)
         metrics = meter.metrics(min(loop.confirmed - confirmed, (loop.delivered - delivered) / self._copies))
         self.finish()
         return metrics
@@ -242,7 +244,8 @@ class Traffic:
                 f"{loop.confirmed:,} of {loop.published:,} confirms and {loop.delivered:,} of {expected:,} "
                 f"deliveries had arrived {timeout_s:g} s after the last publish"
             )
-        is_intact = loop.delivered_checksum == loop.published_checksum * self._copies
+        checksum = loop.published_checksum * self._copies
+        is_intact = (loop.delivered, loop.delivered_checksum) == (expected, checksum)
         if loop.consumers and not loop.holds_backlog and not is_intact:
             raise MeasurementError(
                 f"the {loop.delivered:,} deliveries are not the {expected:,} expected messages"

@@ -16,7 +16,7 @@ from tests.bench.workloads import Limits, Trial, Workload, connect_traffic, fill
 
 
 def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
-    options = "--only latency connections --max-point 1 --runs 1 --seconds 1 --no-rabbitmq"
+    options = "--only latency connections --max-point 1 --runs 1 --seconds 0.3 --no-rabbitmq"
 
     assert main([*options.split(), "--output", str(tmp_path)]) == 0
 
