@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
-
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the CPU time that a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(") ")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    """Return the CPU time that all threads of a process have used."""
+    # This is the clock ID from clock_getcpuclockid(3). /proc/<pid>/stat has a resolution of only 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def resident_mb(pid: int) -> int:
@@ -45,6 +44,8 @@ def proportional_mb(pid: int) -> float:
 
 def descendants(pid: int) -> list[int]:
     """Return the IDs of a process's children, of their children, and so on."""
-    files = Path(f"/proc/{pid}/task").glob("*/children")
-    children = [int(child) for file in files for child in file.read_text(encoding="ascii").split()]
+    children: list[int] = []
+    for file in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has exited.
+            children += map(int, file.read_text(encoding="ascii").split())
     return [member for child in children for member in (child, *descendants(child))]
