@@ -3,12 +3,23 @@
 A follower has no election timer while its leader's node is alive. To detect a leadership change that it has
 missed, each heartbeat carries a digest of the groups that its sender leads. A receiver whose own digest
 differs twice in a row requests the full list.
+
+A silent peer has failed after the election timeout, or later if this node is overloaded. A shorter timeout
+applies only by agreement: the peer allows it in its heartbeats, because its ticks and our responses have been
+punctual, and our own ticks have been punctual too. The peer shortens its lease to match. See
+docs/decisions/0106-failover-and-topology-latency.md.
 """
 
 from __future__ import annotations
 
 from brokers.engine.core.raft.group import Group
-from brokers.engine.core.raft.messages import Claims, ClaimsRequest, Heartbeat, HeartbeatResponse
+from brokers.engine.core.raft.messages import (
+    SHORT_TIMEOUT_FLAG,
+    Claims,
+    ClaimsRequest,
+    Heartbeat,
+    HeartbeatResponse,
+)
 from brokers.engine.core.raft.node_context import NodeContext
 from brokers.engine.core.raft.peers import Peer
 from brokers.engine.core.raft.types import Role
@@ -18,11 +29,13 @@ _MAX_CLAIMS_BACKOFF_FACTOR = 10
 _TICK_DELAY_FACTOR = 6.0
 """The failure timeout grows by this many election timeouts per second that this node's own ticks are late."""
 _LEASE_FRACTION = 0.8
-"""Fraction of the election timeout for which a heartbeat response guarantees that the peer votes for no other
-node.
-"""
-_TICK_DELAY_DECAY = 0.9998
-"""Decay of the remembered tick delay per tick: a half-life of about a minute, because load returns abruptly."""
+"""Fraction of the peer's timeout for which its heartbeat response guarantees that it votes for no other node."""
+_DELAY_DECAY = 0.9998
+"""Decay of the remembered delays per tick: a half-life of about a minute, because load returns abruptly."""
+_MAX_TICK_DELAY_FRACTION = 0.1
+"""A node uses the short timeout only while its remembered tick delay is below this fraction of that timeout."""
+_MAX_ACK_INTERVAL_FRACTION = 0.5
+"""The same limit for ``Peer.ack_interval``. It is below ``_LEASE_FRACTION``, so that short leases do not lapse."""
 
 
 class Liveness:
@@ -36,6 +49,7 @@ class Liveness:
         self._last_tick = 0.0
         self._tick_delay = 0.0
         """The worst recent tick delay in seconds. On an overloaded machine, peers respond late too."""
+        self._is_punctual = True
         self._new_groups: list[Group] = []
         self._suspicion_count = 0
 
@@ -53,7 +67,8 @@ class Liveness:
         if gap > settings.election_timeout / 2:
             context.grace_until = now + 2 * settings.heartbeat_interval
         delay = min(gap - settings.heartbeat_interval, settings.election_timeout)
-        self._tick_delay = max(delay, self._tick_delay * _TICK_DELAY_DECAY)
+        self._tick_delay = max(delay, self._tick_delay * _DELAY_DECAY)
+        self._is_punctual = self._tick_delay < _MAX_TICK_DELAY_FRACTION * settings.short_timeout
         context.peer_timeout = settings.election_timeout * (1 + _TICK_DELAY_FACTOR * self._tick_delay)
         if self._new_groups:
             self._start_new_groups()
@@ -63,6 +78,7 @@ class Liveness:
                 if peer.shared_group_count:
                     self._send_heartbeat(peer)
         for peer in list(context.peers.values()):
+            peer.ack_interval *= _DELAY_DECAY
             self._check_timeouts(peer)
         if now >= self._next_retry_at:
             self._next_retry_at = now + settings.retry_interval / 4
@@ -93,15 +109,21 @@ class Liveness:
                 del peer.commit_updates[group_id]
             else:
                 commits.append((group_id, group.term, follower_commit))
-        seq = peer.record_heartbeat(context.now, commits)
+        is_link_punctual = peer.ack_interval < _MAX_ACK_INTERVAL_FRACTION * context.settings.short_timeout
+        seq = peer.record_heartbeat(
+            context.now, commits, allows_short_timeout=self._is_punctual and is_link_punctual
+        )
         context.send(peer.node, Heartbeat(context.boot, seq, peer.led_by_us.digest, commits))
 
     def _check_timeouts(self, peer: Peer) -> None:
         context = self._context
         now, timeout = context.now, context.peer_timeout
-        if peer.is_alive and now - peer.last_heard_at > timeout and now >= context.grace_until:
+        is_short = self._is_punctual and peer.allows_short_timeout and now >= peer.full_timeout_until
+        max_silence = context.settings.short_timeout if is_short else timeout
+        if peer.is_alive and now - peer.last_heard_at > max_silence and now >= context.grace_until:
             peer.is_alive = False
-            self._drop_leader(peer, fast_election=False)
+            # Under load, the long random wait gives a slow leader more time to return.
+            self._drop_leader(peer, fast_election=is_short)
         is_silent = now - peer.last_acked_at > timeout
         if peer.is_responding and is_silent and now >= context.grace_until:
             peer.is_responding = False
@@ -132,15 +154,14 @@ class Liveness:
 
     def suspicion_count(self, now: float) -> int:
         """Return how often this node may have been deposed without knowing (see ``Multi.suspicion_count``)."""
-        cutoff = now - _LEASE_FRACTION * self._context.settings.election_timeout
         for peer in self._context.peers.values():
-            if peer.lease_start and peer.lease_start < cutoff:
+            if peer.lease_until < now:
                 self._expire_lease(peer)
         return self._suspicion_count
 
     def _expire_lease(self, peer: Peer) -> None:
-        if peer.lease_start:
-            peer.lease_start = 0.0
+        if peer.lease_until:
+            peer.lease_until = 0.0
             self._suspicion_count += 1
 
     # Connections and restarts.
@@ -154,7 +175,7 @@ class Liveness:
         self._update_boot(peer, boot)
         self._mark_reachable(peer)
         self._request_claims(peer)
-        peer.lease_start = self._context.now
+        peer.lease_until = self._context.now + _LEASE_FRACTION * self._context.settings.short_timeout
 
     def link_down(self, node: int) -> None:
         """Handle a closed connection to ``node``."""
@@ -192,6 +213,9 @@ class Liveness:
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
         peer.last_heard_at, peer.is_alive = context.now, True
+        peer.allows_short_timeout = bool(message.seq & SHORT_TIMEOUT_FLAG)
+        if not peer.allows_short_timeout:
+            peer.full_timeout_until = context.now + context.settings.election_timeout
         for group_id, term, commit in message.commits:
             group = self._groups.get(group_id)
             if group is not None and group.leader == node and group.term == term:
@@ -225,12 +249,16 @@ class Liveness:
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
         self.suspicion_count(context.now)  # Count an expired lease before this response renews it.
-        for group_id, term, commit in peer.on_heartbeat_acked(message.seq):
+        settings = context.settings
+        if peer.last_acked_at >= 0:
+            interval = min(context.now - peer.last_acked_at, settings.election_timeout)
+            peer.ack_interval = max(peer.ack_interval, interval)
+        timeout = settings.short_timeout if message.seq & SHORT_TIMEOUT_FLAG else settings.election_timeout
+        for group_id, term, commit in peer.on_heartbeat_acked(message.seq, _LEASE_FRACTION * timeout):
             group = self._groups.get(group_id)
             progress = group.progress.get(node) if group is not None and group.term == term else None
             if progress is not None:
                 progress.commit_index = max(progress.commit_index, commit)
-        peer.lease_start = max(peer.lease_start, peer.last_acked_at)
         if context.now - peer.last_acked_at <= context.peer_timeout:
             peer.is_responding = True
             self._mark_reachable(peer)

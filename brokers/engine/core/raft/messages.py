@@ -134,6 +134,13 @@ class SnapshotResponse(NamedTuple):
     boot: int
 
 
+SHORT_TIMEOUT_FLAG = 1 << 63
+"""Set in ``Heartbeat.seq`` if the receiver may apply ``Settings.short_timeout`` to the sender.
+
+Earlier releases only echo the number and never set the flag, so they keep the full timeout in both directions.
+"""
+
+
 class Heartbeat(NamedTuple):
     """Shows that the sender is alive.
 

@@ -6,8 +6,10 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum
+from math import inf
 
 from brokers.engine.core.raft.install import SnapshotSender
+from brokers.engine.core.raft.messages import SHORT_TIMEOUT_FLAG
 from brokers.engine.core.raft.types import Settings
 
 _MASK = (1 << 64) - 1
@@ -67,7 +69,11 @@ class Peer:
         led_by_us: Shared groups that this node leads.
         is_alive: Its heartbeats are arriving.
         is_responding: It acknowledges our heartbeats.
-        lease_start: The latest time at which it is known to have followed the same leaders, or 0 if unknown.
+        allows_short_timeout: Its latest heartbeat had ``SHORT_TIMEOUT_FLAG``.
+        full_timeout_until: An election timeout after its latest heartbeat without that flag. Its lease on this
+            node can last until then.
+        ack_interval: The longest recent time from sending it a heartbeat until it acknowledged the next one.
+        lease_until: Until this time, it does not vote against this node's leaders. 0 if unknown.
         reachable: Appends are worth sending to it.
         commit_updates: Groups whose commit index it has not acknowledged.
         inflight_bytes: Entry and snapshot bytes that were sent to it and are not yet durable there.
@@ -85,7 +91,10 @@ class Peer:
         self.last_heard_at = now
         self.is_responding = False
         self.last_acked_at = -1e9
-        self.lease_start = 0.0
+        self.allows_short_timeout = False
+        self.full_timeout_until = -inf
+        self.ack_interval = 0.0
+        self.lease_until = 0.0
         self.reachable = True
         self.reachable_since = now
         self.commit_updates: dict[int, None] = {}
@@ -97,18 +106,22 @@ class Peer:
         self.next_claims_request_at = 0.0
         self.claims_backoff = 0.0
 
-    def record_heartbeat(self, now: float, commits: list[tuple[int, int, int]]) -> int:
-        """Record an outgoing heartbeat and return its sequence number."""
+    def record_heartbeat(
+        self, now: float, commits: list[tuple[int, int, int]], *, allows_short_timeout: bool
+    ) -> int:
+        """Record an outgoing heartbeat and return its ``seq``."""
         self.seq += 1
-        self._sent_heartbeats.append((self.seq, now, commits))
-        return self.seq
+        seq = self.seq | SHORT_TIMEOUT_FLAG if allows_short_timeout else self.seq
+        self._sent_heartbeats.append((seq, now, commits))
+        return seq
 
-    def on_heartbeat_acked(self, seq: int) -> list[tuple[int, int, int]]:
+    def on_heartbeat_acked(self, seq: int, lease_s: float) -> list[tuple[int, int, int]]:
         """Record the acknowledgment of heartbeat ``seq``, and return the commit indexes that it carried."""
         for number, sent_at, commits in self._sent_heartbeats:
             if number == seq:
                 # Use the send time: a delayed response says nothing about the peer's state after that.
                 self.last_acked_at = max(self.last_acked_at, sent_at)
+                self.lease_until = max(self.lease_until, sent_at + lease_s)
                 return commits
         return []
 
@@ -116,6 +129,7 @@ class Peer:
         """Forget the heartbeats sent to the peer's previous process."""
         self._sent_heartbeats.clear()
         self.last_acked_at = -1e9
+        self.ack_interval = 0.0
         self.is_responding = False
 
 

@@ -96,8 +96,10 @@ class Settings:
     """Raft tuning parameters. Times are in seconds and sizes in payload bytes.
 
     Attributes:
-        fast_election_timeout: Range of the random wait after the connection to a leader closes, which usually
-            means that its process has exited.
+        short_timeout_fraction: Fraction of ``election_timeout`` after which a silent peer has failed, if neither
+            node has been late recently (see ``liveness``).
+        fast_election_timeout: Range of the random wait after a leader has probably failed: its connection has
+            closed, or it has exceeded the short timeout.
         retry_interval: How long an append may be unanswered before the follower's progress is queried.
         max_inflight_bytes: Limit on unacknowledged bytes per peer, across all groups.
         small_append_bytes: New entries up to this size per group are exempt from ``max_inflight_bytes``.
@@ -108,6 +110,7 @@ class Settings:
 
     heartbeat_interval: float = 0.05
     election_timeout: float = 0.5
+    short_timeout_fraction: float = 0.6
     fast_election_timeout: tuple[float, float] = (0.010, 0.050)
     retry_interval: float = 0.5
     max_append_bytes: int = 1 << 20
@@ -120,6 +123,10 @@ class Settings:
     max_concurrent_elections: int = 128
     commits_per_heartbeat: int = 4096
     eager_groups: frozenset[int] = frozenset()
+
+    @property
+    def short_timeout(self) -> float:
+        return self.short_timeout_fraction * self.election_timeout
 
 
 class RoleChange(NamedTuple):
