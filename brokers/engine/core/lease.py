@@ -7,6 +7,7 @@ These are quorum leases (Moraru, Andersen and Kaminsky, SoCC 2014), so they surv
   request was sent. A node with grants from a majority of the metadata voters holds the lease.
 - A topology change is acknowledged only after a *fence*: every node has either applied the change, or a majority of
   the voters has applied it and reports that all earlier grants to that node have expired.
+- A node that applies a peer's command reports this to the peer unasked, which saves the fence a round trip.
 
 The two majorities intersect, so a node that holds the lease has applied every acknowledged change. Nodes compare
 only durations, never clock readings. The argument assumes that their clocks run at about the same rate.
@@ -54,7 +55,7 @@ class FrameType(IntEnum):
     FENCE = 0
     """Asks a peer to reply once it has applied a metadata log index. Carries the request number and that index."""
     FENCED = 1
-    """The reply to ``FENCE``.
+    """Reports that the sender has applied a log index: the reply to ``FENCE``, or unasked with the number 0.
 
     Its trailer lists (node ID, seconds left) for each unexpired lease grant of the sender.
     """
@@ -94,6 +95,8 @@ class _Fence:
     number: int
     index: int
     waiters: list[Callable[[], None]]
+    is_requested: bool = False
+    """True once ``FENCE`` has been sent to the peers that had not reported ``index``."""
     expiries: dict[int, dict[int, float]] = field(default_factory=dict)
     """For each node that has applied ``index``: when the leases that it granted earlier expire, by node ID."""
 
@@ -154,6 +157,10 @@ class TopologyLease:
         self._fenced = 0
         self._last_addition = 0
         self._next_waiters: list[Callable[[], None]] = []
+        self._reports: dict[int, tuple[int, dict[int, float]]] = {}
+        """The index and lease expiries of each peer's highest ``FENCED``, which can precede the fence."""
+        self._submitters: set[int] = set()
+        """Nodes whose commands are among the entries being applied."""
         self._peer_fences: list[tuple[int, int, int]] = []
         """(node, request number, log index) of each ``FENCE`` request that waits until this node applies the index.
         """
@@ -224,6 +231,9 @@ class TopologyLease:
             if self._is_active and self._fence is None and self._last_addition > self._fenced:
                 self._start_fence([])  # In the background, so that ``fence_additions`` rarely has to wait.
         self._update_expiry(now)
+        # Earlier releases report only when asked, and so does a peer that has skipped the command with a snapshot.
+        if self._fence is not None and not self._fence.is_requested:
+            self._request_reports(self._fence)
         self._complete_fence(now)
 
     def _check_log(self, now: float) -> None:
@@ -258,9 +268,17 @@ class TopologyLease:
         """Record that the metadata entry at ``index`` is being applied. Call ``applied`` after the last entry."""
         self._applied = index
 
+    def note_submitter(self, node: int) -> None:
+        """Record that the entry being applied is a command of ``node``, which is about to fence it."""
+        self._submitters.add(node)
+
     def applied(self) -> None:
-        """Answer ``FENCE`` requests and accept lease grants that waited for the metadata entries just applied."""
+        """Report the entries just applied to the peers that wait for them, and accept early lease grants."""
         now = self._clock()
+        submitters, self._submitters = self._submitters, set()
+        for node in submitters:
+            if self._peers.get(node):
+                self._on_fence(node, 0, self._applied, now)
         waiting, self._peer_fences = self._peer_fences, []
         for node, number, index in waiting:
             self._on_fence(node, number, index, now)
@@ -285,6 +303,7 @@ class TopologyLease:
         self._peers.pop(node, None)
         self._read_grant_peers.discard(node)
         self._peer_clocks.pop(node, None)
+        self._reports.pop(node, None)
         self._peer_fences = [fence for fence in self._peer_fences if fence[0] != node]
 
     def receive(self, node: int, frame: bytes) -> None:
@@ -301,9 +320,7 @@ class TopologyLease:
         if kind is FrameType.FENCE:
             self._on_fence(node, number, index, now)
         elif kind is FrameType.FENCED:
-            if self._fence is not None and self._fence.number == number:
-                self._fence.expiries[node] = {holder: now + left * DRIFT_FACTOR for holder, left in fields}
-                self._complete_fence(now)
+            self._on_fenced(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
         elif kind is FrameType.RENEW:
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
         elif kind in (FrameType.GRANT, FrameType.READ_GRANT):
@@ -353,12 +370,13 @@ class TopologyLease:
         """Record that the entry being applied can give a message a new destination."""
         self._last_addition = self._applied
 
-    def fence(self, done: Callable[[], None]) -> None:
+    def fence(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:
         """Call ``done``, possibly at once, when every node with a lease has applied all that this node has.
 
-        Without a majority, ``done`` is not called.
+        Without a majority, ``done`` is not called. ``is_own_command`` states that the entry being applied is a
+        command of this node, so the peers report it unasked.
         """
-        self._fence_index(self._applied, done)
+        self._fence_index(self._applied, done, expects_reports=is_own_command)
 
     def fence_additions(self, done: Callable[[], None]) -> None:
         """Call ``done`` when every node with a lease knows the most recently added queue or binding.
@@ -367,24 +385,42 @@ class TopologyLease:
         """
         self._fence_index(self._last_addition, done)
 
-    def _fence_index(self, index: int, done: Callable[[], None]) -> None:
+    def _fence_index(self, index: int, done: Callable[[], None], *, expects_reports: bool = False) -> None:
         if index <= self._fenced:
             done()
         elif self._fence is None:
-            self._start_fence([done])
+            self._start_fence([done], expects_reports=expects_reports)
         elif index <= self._fence.index:
             self._fence.waiters.append(done)
         else:
             self._next_waiters.append(done)
 
-    def _start_fence(self, waiters: list[Callable[[], None]]) -> None:
+    def _start_fence(self, waiters: list[Callable[[], None]], *, expects_reports: bool = False) -> None:
         now = self._clock()
         self._fence_count += 1
         self._fence = fence = _Fence(self._fence_count, self._applied, waiters)
         fence.expiries[self._me] = self._outstanding_grants(now)
-        for node in self._peers:
-            self._send_frame(node, FrameType.FENCE, fence.number, fence.index)
+        for node, (index, expiries) in self._reports.items():
+            if index >= fence.index:
+                fence.expiries[node] = expiries
+        if not expects_reports:
+            self._request_reports(fence)
         self._complete_fence(now)
+
+    def _request_reports(self, fence: _Fence) -> None:
+        fence.is_requested = True
+        for node in self._peers:
+            if node not in fence.expiries:
+                self._send_frame(node, FrameType.FENCE, fence.number, fence.index)
+
+    def _on_fenced(self, node: int, index: int, expiries: dict[int, float], now: float) -> None:
+        # A report serves every fence up to its index, whenever it was made: the sender's later grants count only
+        # once their holder has applied that index.
+        if node not in self._reports or index >= self._reports[node][0]:
+            self._reports[node] = index, expiries
+        if self._fence is not None and index >= self._fence.index:
+            self._fence.expiries.setdefault(node, expiries)
+            self._complete_fence(now)
 
     def _on_fence(self, node: int, number: int, index: int, now: float) -> None:
         if index > self._applied:

@@ -714,6 +714,7 @@ class Node:
             last_tick_at = now
             self.replication.tick(now)
             self.peers.tick()
+            self.queues.send_deferred_hellos()
             self.queues.resume_suspended()
             self.queues.resume_throttled()
             self.queues.give_up_on_silent_nodes()

@@ -22,9 +22,11 @@ from collections.abc import Callable, Sequence
 from brokers.engine.core.raft.install import SnapshotReceiver, SnapshotSender
 from brokers.engine.core.raft.log import LogIndex, clip, merge
 from brokers.engine.core.raft.messages import (
+    COMMIT_NOTICE_SEQ,
     AppendEntries,
     AppendEntriesResponse,
     GroupMessage,
+    Heartbeat,
     InstallSnapshot,
     PreVote,
     PreVoteResponse,
@@ -495,13 +497,17 @@ class Group:
                 context.awaiting_response[key] = progress
                 progress.last_active_at = context.now
         if progress.sent_commit_index < self.commit_index:
-            if (
-                self.id in settings.eager_groups
-                and progress.state is ProgressState.REPLICATE
-                and not progress.is_paused(settings)
-            ):
-                self._maybe_send_append(progress)
+            if self.id in settings.eager_groups and progress.state is ProgressState.REPLICATE:
+                self._send_commit_notice(progress)
             self.schedule_commit_update(progress)
+
+    def _send_commit_notice(self, progress: Progress) -> None:
+        """Announce the commit index without asking for a response. The next heartbeat makes up for a loss."""
+        # It may be beyond the follower's matchIndex: ``advance_commit_index`` stops at the verified entries.
+        commits = [(self.id, self.term, self.commit_index)]
+        digest = progress.peer.led_by_us.digest
+        self.context.send(progress.node, Heartbeat(self.context.boot, COMMIT_NOTICE_SEQ, digest, commits))
+        progress.sent_commit_index = self.commit_index
 
     def _add_follower(self, node: int) -> None:
         self.progress[node] = Progress(self.context.peer(node), self.log.last + 1, self.context.now)

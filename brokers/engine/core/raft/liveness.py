@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from brokers.engine.core.raft.group import Group
 from brokers.engine.core.raft.messages import (
+    COMMIT_NOTICE_SEQ,
     SHORT_TIMEOUT_FLAG,
     Claims,
     ClaimsRequest,
@@ -213,13 +214,15 @@ class Liveness:
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
         peer.last_heard_at, peer.is_alive = context.now, True
-        peer.allows_short_timeout = bool(message.seq & SHORT_TIMEOUT_FLAG)
-        if not peer.allows_short_timeout:
-            peer.full_timeout_until = context.now + context.settings.election_timeout
         for group_id, term, commit in message.commits:
             group = self._groups.get(group_id)
             if group is not None and group.leader == node and group.term == term:
                 group.advance_commit_index(commit)
+        if message.seq == COMMIT_NOTICE_SEQ:
+            return
+        peer.allows_short_timeout = bool(message.seq & SHORT_TIMEOUT_FLAG)
+        if not peer.allows_short_timeout:
+            peer.full_timeout_until = context.now + context.settings.election_timeout
         context.send(node, HeartbeatResponse(context.boot, message.boot, message.seq))
         if message.digest == peer.led_by_peer.digest:
             peer.mismatches = 0

@@ -140,6 +140,9 @@ SHORT_TIMEOUT_FLAG = 1 << 63
 Earlier releases only echo the number and never set the flag, so they keep the full timeout in both directions.
 """
 
+COMMIT_NOTICE_SEQ = 0
+"""The ``Heartbeat.seq`` of an extra heartbeat that only announces a commit. It needs no response."""
+
 
 class Heartbeat(NamedTuple):
     """Shows that the sender is alive.

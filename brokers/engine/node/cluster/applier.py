@@ -78,8 +78,10 @@ class Applier:
             return
         for entry in entries:
             self._lease.applying(entry.index)
-            if entry.kind == KIND_DATA:
-                self._service.apply(entry.payload)
+            if entry.kind == KIND_DATA and (boot := self._service.apply(entry.payload)) is not None:
+                for node in self._metadata.state.nodes.values():
+                    if node.boot == boot:
+                        self._lease.note_submitter(node.id)
             self._snapshots.metadata_applied(entry.index)
         self._lease.applied()
         self._broker.requests.resume()

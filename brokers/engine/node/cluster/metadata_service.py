@@ -89,8 +89,8 @@ class MetadataService:
         pending.resend_at = now + RESEND_INTERVAL_S
         pending.was_sent |= self._forward(pending.payload)
 
-    def apply(self, payload: bytes) -> None:
-        """Apply a committed command from any node."""
+    def apply(self, payload: bytes) -> int | None:
+        """Apply a committed command from any node. Return the submitter's boot ID if it is another process."""
         command = decode_command(payload)
         result = self.metadata.apply(command)
         if result.error is not None and result.error.__cause__ is not None:
@@ -103,3 +103,6 @@ class MetadataService:
                     self._on_own_change(command, result)
                 if serial in self._pending:
                     self._pending.pop(serial).on_applied(result)
+            case [int(boot), _]:
+                return boot
+        return None

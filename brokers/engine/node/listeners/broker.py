@@ -127,7 +127,10 @@ class PendingCleanups:
 
 
 CLIENT_DELETE_GRACE_S = 1.0
-"""Time for which a queue's leader leaves the deletion to the client's node, which knows the user for the event."""
+"""Time for which a queue's leader leaves the deletion to the client's node.
+
+That node commits the deletion anyway to answer its client, and it knows the user for the event.
+"""
 IMPERSONATOR = "impersonator"
 """The user tag that permits publishing with another user's ``user-id``."""
 
@@ -801,7 +804,7 @@ class NodeBroker:
 
         def applied(result: Result) -> None:
             self.counters.on_events(result.events)
-            self._lease.fence(lambda: done(result))
+            self._lease.fence(lambda: done(result), is_own_command=True)
 
         return self._service.submit(command, applied, self._loop.time())
 
@@ -813,7 +816,7 @@ class NodeBroker:
                 command = commands.delete_queue(info.vhost, info.name, info.group, reason)
                 self._submit(command, lambda result: None)
 
-        if reason is Reason.DELETED and self.events.is_bound:
+        if reason is Reason.DELETED:
             self._loop.call_later(CLIENT_DELETE_GRACE_S, delete)
         else:
             delete()

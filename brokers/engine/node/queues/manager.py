@@ -97,6 +97,8 @@ class Queues:
         """The node and term of the latest leader that announced itself, by Raft group ID."""
         self._unannounced: set[int] = set()
         """Transient queues whose leader is known from the metadata, but has not announced itself yet."""
+        self._deferred_hellos: set[int] = set()
+        """New exclusive queues on this node that have not been announced to the peers yet."""
         self._awaiting_lease: set[int] = set()
         """Queues whose dead letters cannot be routed until the topology lease is valid."""
         self.on_hello: dict[int, Callable[[int, int], object]] = {}
@@ -253,6 +255,8 @@ class Queues:
         if isinstance(message, _LEADER_MESSAGES):
             replica = self.replicas.get(group)
             if replica is not None and replica.leader is not None:
+                if group in self._deferred_hellos and node != self._me:
+                    self._send_hellos(group)  # The peer resends this message after the handshake.
                 with self.fences.guard(group):
                     replica.leader.receive(node, message)
                 self.schedule_leader(replica)
@@ -304,8 +308,25 @@ class Queues:
         """Add a transient queue and start its leader."""
         replica = TransientReplica(info.group, info.arguments, self.clock)
         self.replicas[info.group] = replica
+        if info.exclusive is not None:
+            # No peer can have a consumer to report, so the declaration need not pay for the handshakes.
+            self._deferred_hellos.add(info.group)
         with self.fences.guard(info.group):
             self._start_leader(replica, 1)
+
+    def send_deferred_hellos(self) -> None:
+        """Announce the new exclusive queues that still exist. Called on every tick."""
+        for group in tuple(self._deferred_hellos):
+            self._send_hellos(group)
+
+    def _send_hellos(self, group: int) -> None:
+        self._deferred_hellos.remove(group)
+        replica = self.replicas.get(group)
+        if replica is not None and replica.leader is not None:
+            with self.fences.guard(group):
+                for node in self._peers.links:
+                    replica.leader.start_session(node)
+            self.schedule_leader(replica)
 
     def announce(self, info: QueueInfo) -> None:
         """Register a new queue. The leader of a transient queue is known at once: it is the node that stores it."""
@@ -407,7 +428,8 @@ class Queues:
             # The metadata log lags behind the queue's log. The leader starts after ``configure``.
             self._awaiting_settings.add(replica.group)
             return
-        leader = replica.lead(term, [self._me, *self._peers.links], settings)
+        peers = () if replica.group in self._deferred_hellos else self._peers.links
+        leader = replica.lead(term, [self._me, *peers], settings)
         leader.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.unreported_nodes = self._unreachable_nodes()
         leader.compactor.try_reserve = self.load.try_reserve
