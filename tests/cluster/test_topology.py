@@ -31,6 +31,18 @@ def test_declaration_is_immediately_visible_on_all_nodes(cluster: Cluster) -> No
         connection.close()
 
 
+def test_exclusive_queue_is_immediately_usable_and_immediately_gone_on_all_nodes(cluster: Cluster) -> None:
+    for declaring_node, other in permutations(cluster.names, 2):
+        with channel_on(cluster, declaring_node) as declaring, channel_on(cluster, other) as using:
+            using.confirm_delivery()
+            for _ in range(10):
+                declaring.queue_declare("replies", exclusive=True)
+                using.basic_publish("", "replies", b"reply", mandatory=True)
+                assert declaring.queue_delete("replies").method.message_count == 1
+                with pytest.raises(pika.exceptions.UnroutableError):
+                    using.basic_publish("", "replies", b"late", mandatory=True)
+
+
 def test_paused_node_does_not_block_declarations(cluster: Cluster) -> None:
     leader = cluster.snapshot()["metadata"]["leader"]
     frozen = next(name for name in cluster.names if name != leader)

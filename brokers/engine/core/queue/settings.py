@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import cache
 
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
@@ -157,7 +158,16 @@ def resolve_settings(
 
     An invalid value, which only an older release can have accepted, is treated as unset.
     """
-    reader = _SettingReader(arguments, policy or {})
+    return _read_settings(arguments, type_, policy or {}) if arguments or policy else _default_settings(type_)
+
+
+@cache
+def _default_settings(type_: str) -> QueueSettings:
+    return _read_settings({}, type_, {})
+
+
+def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object]) -> QueueSettings:
+    reader = _SettingReader(arguments, policy)
     if type_ == STREAM:
         size, age = reader.limit_or_default("max-length-bytes", UNLIMITED), reader.age()
         return QueueSettings(stream=True, retention_bytes=size, retention=age, expires_messages=False)
@@ -165,7 +175,7 @@ def resolve_settings(
     has_delivery_limit = bool(reader.limits("delivery-limit"))
     if type_ == "quorum" and not has_delivery_limit:
         limit = DEFAULT_DELIVERY_LIMIT
-    combined = {f"x-{key.removeprefix('x-')}": value for key, value in (policy or {}).items()} | {**arguments}
+    combined = {f"x-{key.removeprefix('x-')}": value for key, value in policy.items()} | {**arguments}
     max_length, overflow = reader.limit("max-length"), reader.overflow()
     delayed_retry = reader.delayed_retry()
     return QueueSettings(

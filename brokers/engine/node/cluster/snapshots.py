@@ -20,7 +20,10 @@ from brokers.engine.storage.errors import DamagedRecord, LogClosed, LogFailed
 from brokers.engine.storage.log import Log
 
 METADATA_SNAPSHOT_ENTRIES = 1024
-"""The metadata is snapshotted after this many entries."""
+"""The metadata is snapshotted after this many entries, or after one entry per two queues if that is more.
+
+A snapshot takes time in proportion to the number of queues. With a fixed interval, so would each declaration.
+"""
 SNAPSHOT_DELAY_S = 30.0
 """Maximum time that entries wait for a snapshot if no new segment starts."""
 LOW_DISK_SNAPSHOT_DELAY_S = 1.0
@@ -67,7 +70,8 @@ class Snapshots:
         """Take the snapshots that are due, for one time slice. Called on every tick."""
         self._is_disk_low = is_disk_low
         self._replication.release()
-        if self._metadata_index - (self._metadata_snapshot or 0) >= METADATA_SNAPSHOT_ENTRIES:
+        interval = max(METADATA_SNAPSHOT_ENTRIES, len(self._metadata.state.by_group) // 2)
+        if self._metadata_index - (self._metadata_snapshot or 0) >= interval:
             self._metadata_snapshot = self._metadata_index
             dump = self._metadata.snapshot()
             self._replication.snapshot(METADATA_GROUP, self._metadata_index, dump, self._metadata_index + 1)

@@ -53,10 +53,12 @@ class Network:
         self.apply(index, node)
         self.leases[node].activate()
 
-    def apply(self, index: int, *nodes: int) -> None:
+    def apply(self, index: int, *nodes: int, submitter: int = 0) -> None:
         for node in nodes:
             self.applied[node] = index
             self.leases[node].applying(index)
+            if submitter:
+                self.leases[node].note_submitter(submitter)
             self.leases[node].applied()
 
     def isolate(self, node: int) -> None:
@@ -74,10 +76,10 @@ class Network:
                 lease.tick()
             self.deliver()
 
-    def fence(self, node: int) -> list[float]:
+    def fence(self, node: int, *, is_own_command: bool = False) -> list[float]:
         """Start a fence. The returned list receives the time at which it completes."""
         completed: list[float] = []
-        self.leases[node].fence(lambda: completed.append(self.now))
+        self.leases[node].fence(lambda: completed.append(self.now), is_own_command=is_own_command)
         self.deliver()
         return completed
 
@@ -94,6 +96,37 @@ def test_a_fence_takes_one_round_trip_when_all_nodes_have_applied_the_change() -
     network.apply(1, 3)
     network.deliver()
     assert completed == [network.now]
+
+
+def test_a_fence_of_an_own_command_uses_the_reports_that_arrive_before_and_after_it() -> None:
+    network = Network()
+    network.stalled = {(1, 2), (1, 3)}  # A request would not arrive.
+    network.apply(1, 2, submitter=1)
+    network.deliver()
+    network.apply(1, 1)
+    completed = network.fence(1, is_own_command=True)
+    assert not completed
+    network.apply(1, 3, submitter=1)
+    network.deliver()
+    assert completed
+    assert not any(network.frames[pair] for pair in network.stalled)
+
+
+def test_a_report_of_an_earlier_command_does_not_complete_a_fence() -> None:
+    network = Network()
+    network.apply(1, 1, 2, 3, submitter=1)
+    network.apply(2, 1)
+    assert not network.fence(1, is_own_command=True)
+    assert not network.fence(1)
+
+
+def test_a_peer_that_does_not_report_a_command_is_asked_on_the_next_tick() -> None:
+    network = Network()
+    network.apply(1, 1, 2, 3)
+    completed = network.fence(1, is_own_command=True)
+    assert not completed
+    network.run(TICK_S)
+    assert completed
 
 
 def test_the_majority_keeps_its_leases_without_interruption_when_a_node_fails() -> None:
@@ -183,9 +216,9 @@ def test_a_lease_holder_has_applied_every_acknowledged_change(seed: int) -> None
         elif roll < 0.06:
             committed += 1
             network.apply(committed, node)
-            network.leases[node].fence(partial(acknowledged.append, committed))
+            network.leases[node].fence(partial(acknowledged.append, committed), is_own_command=roll < 0.05)
         elif roll < 0.2:
-            network.apply(committed, node)
+            network.apply(committed, node, submitter=network.ids[committed % len(network.ids)])
         network.run(TICK_S)
         assert all(network.applied[holder] >= max(acknowledged) for holder in network.holders)
     assert len(acknowledged) > 10

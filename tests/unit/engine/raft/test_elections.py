@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from brokers.engine.core.raft.messages import (
+    SHORT_TIMEOUT_FLAG,
     AppendEntries,
     Claims,
     ClaimsRequest,
@@ -13,6 +14,7 @@ from brokers.engine.core.raft.messages import (
     RequestVoteResponse,
 )
 from brokers.engine.core.raft.multi import empty_image
+from brokers.engine.core.raft.peers import hash_claim
 from brokers.engine.core.raft.records import KIND_CONFIG, Entry, HardState
 from brokers.engine.core.raft.types import Membership, Role
 from tests.unit.engine.raft.cluster import Cluster, Member
@@ -109,15 +111,57 @@ def test_link_down_triggers_an_early_election() -> None:
     assert cluster[2].multi.is_leader(1) or cluster[3].multi.is_leader(1)
 
 
-def test_silent_leader_is_replaced_within_about_two_election_timeouts() -> None:
+def test_silent_leader_is_replaced_after_the_short_timeout() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(1)
-    cluster.run(0.45)
+    cluster.run(0.24)
     assert cluster[2].multi.leader_of(1) == 1
-    cluster.run(1.0)
+    cluster.run(0.16)
     assert cluster[2].multi.is_leader(1) or cluster[3].multi.is_leader(1)
+
+
+@pytest.mark.parametrize("late_node", [1, 2], ids=["leader", "follower"])
+def test_one_late_tick_restores_the_full_timeout(late_node: int) -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster.run(0.2)
+    for _ in range(9):
+        cluster.now += 0.01
+        for node in {1, 2, 3} - {late_node}:
+            cluster[node].multi.tick(cluster.now)
+        cluster.settle()
+    cluster.run(2)
+    cluster.isolate(1)
+    cluster.run(0.43)
+    assert cluster[2].multi.leader_of(1) == 1
+
+
+def test_lost_heartbeat_responses_restore_the_full_timeout() -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster.run(0.2)
+    cluster.blocked_links = {(2, 1)}
+    cluster.run(0.15)
+    cluster.blocked_links = set()
+    cluster.run(2)
+    cluster.isolate(1)
+    cluster.run(0.43)
+    assert [cluster[node].multi.leader_of(1) for node in (2, 3)] == [1, None]
+
+
+@pytest.mark.parametrize("next_flag", [0, SHORT_TIMEOUT_FLAG], ids=["earlier release", "punctual again"])
+def test_heartbeat_without_the_flag_grants_the_full_timeout(next_flag: int) -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster.run(0.2)
+    cluster.isolate(1)
+    follower = cluster[2].multi
+    for seq in (1000, 1001 | next_flag):
+        follower.receive(1, Heartbeat(cluster[1].boot, seq, hash_claim(1, 1), []), cluster.now)
+    cluster.run(0.48)
+    assert follower.leader_of(1) == 1
 
 
 def test_new_boot_id_of_leader_clears_the_known_leader() -> None:

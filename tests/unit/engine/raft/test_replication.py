@@ -261,3 +261,13 @@ def test_leader_that_removes_itself_transfers_leadership() -> None:
     cluster.settle()
     assert not cluster[1].multi.is_leader(1)
     assert cluster[2].multi.is_leader(1) or cluster[3].multi.is_leader(1)
+
+
+def test_commit_of_an_eager_group_is_announced_at_once_and_needs_no_response() -> None:
+    cluster = Cluster(settings=Settings(eager_groups=frozenset({1})))
+    cluster.elect(1)
+    cluster[2].ready.clear()
+    cluster[1].multi.propose(1, b"x")
+    cluster.settle()
+    assert cluster[2].payloads() == [b"x"]
+    assert sum(len(ready.messages) for ready in cluster[2].ready) == 1

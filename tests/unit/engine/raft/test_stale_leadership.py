@@ -34,6 +34,15 @@ def test_doubt_is_recorded_before_another_node_can_be_elected() -> None:
         assert not any(cluster[node].multi.is_leader(1) for node in (2, 3))
 
 
+def test_doubt_is_recorded_before_any_follower_would_vote() -> None:
+    cluster = cluster_with_stable_leader()
+    before = doubt_count(cluster)
+    cluster.isolate(1)
+    while all(cluster[node].multi.is_peer_alive(1) for node in (2, 3)):
+        cluster.run(0.01)
+    assert doubt_count(cluster) > before
+
+
 def test_doubt_is_recorded_immediately_after_a_process_pause() -> None:
     cluster = cluster_with_stable_leader()
     before = doubt_count(cluster)

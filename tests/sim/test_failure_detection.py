@@ -1,0 +1,99 @@
+"""The short failure timeout replaces a frozen leader sooner, and causes no elections on a busy machine."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from brokers.engine.core.raft import liveness
+from brokers.engine.core.raft.types import Membership, Settings
+from tests.sim.node import Node
+from tests.sim.options import Options
+from tests.sim.world import World
+
+GROUP = 1
+STEP_S = 0.002
+
+
+def start_cluster(seed: int) -> World:
+    """Return three nodes with the production settings, a fast network and a stable leader."""
+    options = replace(
+        Options.from_seed(seed),
+        nodes=3,
+        drop=0.0,
+        duplicate=0.0,
+        fifo=True,
+        delay=(0.0002, 0.001),
+        sync=(0.0005, 0.002),
+        settings=Settings(),
+    )
+    world = World(options)
+    for number in (1, 2, 3):
+        node = world.nodes[number] = Node(world, number)
+        node.initial_memberships[GROUP] = Membership((1, 2, 3))
+        node.start()
+    world.connect_all()
+    world.clock.run_until(3.0)
+    return world
+
+
+def run_under_load(world: World, median_stall_s: float, seconds: float) -> int:
+    """Stall each node repeatedly for log-normal durations, and return the number of elections."""
+    end = world.clock.now + seconds
+
+    def stall(node: Node) -> None:
+        if world.clock.now < end:
+            node.paused = True
+            world.clock.after(world.rng.lognormvariate(math.log(median_stall_s), 0.7), resume, node)
+
+    def resume(node: Node) -> None:
+        node.resume()
+        world.clock.after(world.rng.expovariate(10), stall, node)
+
+    def term() -> int:
+        return max(node.multi.status(GROUP).term for node in world.nodes.values())
+
+    before = term()
+    for node in world.nodes.values():
+        stall(node)
+    world.clock.run_until(end)
+    return term() - before
+
+
+def freeze_leader(world: World) -> float:
+    """Return the seconds until the leader is replaced. It must doubt its leadership by then."""
+    clock, leader = world.clock, world.leader(GROUP)
+    assert leader is not None
+    frozen_at, suspicion_count = clock.now, leader.multi.suspicion_count(clock.now)
+    leader.paused = True
+    while world.leader(GROUP) is None:
+        assert clock.now < frozen_at + 5
+        clock.run_until(clock.now + STEP_S)
+    assert leader.multi.suspicion_count(clock.now) > suspicion_count
+    return clock.now - frozen_at
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_frozen_leader_is_replaced_within_400_virtual_ms(seed: int) -> None:
+    assert freeze_leader(start_cluster(seed)) < 0.4
+
+
+@pytest.mark.parametrize("median_stall_s", [0.01, 0.03, 0.08])
+def test_load_causes_no_more_elections_than_with_the_full_timeout(
+    median_stall_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count_elections() -> int:
+        return sum(run_under_load(start_cluster(seed), median_stall_s, 15) for seed in range(4))
+
+    elections = count_elections()
+    monkeypatch.setattr(liveness, "_MAX_TICK_DELAY_FRACTION", 0)  # No node is ever punctual.
+    assert elections <= count_elections()
+
+
+def test_short_timeout_returns_after_the_load_has_ended() -> None:
+    world = start_cluster(0)
+    run_under_load(world, 0.03, 3)
+    world.clock.run_until(world.clock.now + 180)
+    assert freeze_leader(world) < 0.4
