@@ -80,16 +80,17 @@ def test_frozen_leader_is_replaced_within_400_virtual_ms(seed: int) -> None:
     assert freeze_leader(start_cluster(seed)) < 0.4
 
 
-@pytest.mark.parametrize("median_stall_s", [0.01, 0.03, 0.08])
-def test_load_causes_no_more_elections_than_with_the_full_timeout(
-    median_stall_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def count_elections() -> int:
-        return sum(run_under_load(start_cluster(seed), median_stall_s, 15) for seed in range(4))
+@pytest.mark.parametrize("median_stall_s", [0.01, 0.03, 0.1])
+def test_load_causes_no_elections(median_stall_s: float) -> None:
+    assert not any(run_under_load(start_cluster(seed), median_stall_s, 20) for seed in range(4))
 
-    elections = count_elections()
-    monkeypatch.setattr(liveness, "_MAX_TICK_DELAY_FRACTION", 0)  # No node is ever punctual.
-    assert elections <= count_elections()
+
+def test_load_would_cause_elections_if_the_short_timeout_always_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(liveness, "_MAX_TICK_DELAY_FRACTION", math.inf)
+    monkeypatch.setattr(liveness, "_MAX_ACK_INTERVAL_FRACTION", math.inf)
+    assert any(run_under_load(start_cluster(seed), 0.1, 20) for seed in range(4))
 
 
 def test_short_timeout_returns_after_the_load_has_ended() -> None:

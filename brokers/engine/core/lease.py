@@ -159,6 +159,8 @@ class TopologyLease:
         self._next_waiters: list[Callable[[], None]] = []
         self._reports: dict[int, tuple[int, dict[int, float]]] = {}
         """The index and lease expiries of each peer's highest ``FENCED``, which can precede the fence."""
+        self._reporting_peers: set[int] = set()
+        """Connected peers that have sent ``FENCED`` unasked, which earlier releases never do."""
         self._submitters: set[int] = set()
         """Nodes whose commands are among the entries being applied."""
         self._peer_fences: list[tuple[int, int, int]] = []
@@ -231,7 +233,7 @@ class TopologyLease:
             if self._is_active and self._fence is None and self._last_addition > self._fenced:
                 self._start_fence([])  # In the background, so that ``fence_additions`` rarely has to wait.
         self._update_expiry(now)
-        # Earlier releases report only when asked, and so does a peer that has skipped the command with a snapshot.
+        # A peer that has skipped the command with a snapshot reports only when asked.
         if self._fence is not None and not self._fence.is_requested:
             self._request_reports(self._fence)
         self._complete_fence(now)
@@ -304,6 +306,7 @@ class TopologyLease:
         self._read_grant_peers.discard(node)
         self._peer_clocks.pop(node, None)
         self._reports.pop(node, None)
+        self._reporting_peers.discard(node)
         self._peer_fences = [fence for fence in self._peer_fences if fence[0] != node]
 
     def receive(self, node: int, frame: bytes) -> None:
@@ -320,6 +323,8 @@ class TopologyLease:
         if kind is FrameType.FENCE:
             self._on_fence(node, number, index, now)
         elif kind is FrameType.FENCED:
+            if not number:
+                self._reporting_peers.add(node)
             self._on_fenced(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
         elif kind is FrameType.RENEW:
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
@@ -403,7 +408,7 @@ class TopologyLease:
         for node, (index, expiries) in self._reports.items():
             if index >= fence.index:
                 fence.expiries[node] = expiries
-        if not expects_reports:
+        if not (expects_reports and self._peers.keys() <= self._reporting_peers):
             self._request_reports(fence)
         self._complete_fence(now)
 

@@ -22,11 +22,10 @@ from collections.abc import Callable, Sequence
 from brokers.engine.core.raft.install import SnapshotReceiver, SnapshotSender
 from brokers.engine.core.raft.log import LogIndex, clip, merge
 from brokers.engine.core.raft.messages import (
-    COMMIT_NOTICE_SEQ,
     AppendEntries,
     AppendEntriesResponse,
+    CommitNotice,
     GroupMessage,
-    Heartbeat,
     InstallSnapshot,
     PreVote,
     PreVoteResponse,
@@ -54,7 +53,7 @@ MAX_TIE_BREAK_ROUNDS = 3
 CONFIG_SCAN_BYTES = 4 << 20
 """Read size when scanning the log for configuration entries."""
 
-_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
+_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow | CommitNotice
 
 
 class Group:
@@ -503,10 +502,8 @@ class Group:
 
     def _send_commit_notice(self, progress: Progress) -> None:
         """Announce the commit index without asking for a response. The next heartbeat makes up for a loss."""
-        # It may be beyond the follower's matchIndex: ``advance_commit_index`` stops at the verified entries.
-        commits = [(self.id, self.term, self.commit_index)]
-        digest = progress.peer.led_by_us.digest
-        self.context.send(progress.node, Heartbeat(self.context.boot, COMMIT_NOTICE_SEQ, digest, commits))
+        context, digest = self.context, progress.peer.led_by_us.digest
+        context.send(progress.node, CommitNotice(self.id, self.term, self.commit_index, context.boot, digest))
         progress.sent_commit_index = self.commit_index
 
     def _add_follower(self, node: int) -> None:
@@ -805,6 +802,10 @@ class Group:
     def _append_config(self, entry: Entry) -> None:
         self.configs.append((entry.index, Membership.decode(entry.payload)))
         self.adopt_membership()
+
+    def on_commit_notice(self, node: int, message: CommitNotice) -> None:
+        if node == self.leader:
+            self.advance_commit_index(message.commit)
 
     def advance_commit_index(self, commit: int) -> None:
         """Advance the commit index to the leader's, but only as far as the logs are known to match.
@@ -1479,6 +1480,7 @@ _HANDLERS: dict[type, Callable[..., None]] = {
     RequestVoteResponse: Group.on_vote_response,
     AppendEntries: Group.on_append,
     AppendEntriesResponse: Group.on_append_response,
+    CommitNotice: Group.on_commit_notice,
     TimeoutNow: Group.on_timeout_now,
     InstallSnapshot: Group.on_install,
     SnapshotChunk: Group.on_chunk,

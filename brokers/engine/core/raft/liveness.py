@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from brokers.engine.core.raft.group import Group
 from brokers.engine.core.raft.messages import (
-    COMMIT_NOTICE_SEQ,
     SHORT_TIMEOUT_FLAG,
     Claims,
     ClaimsRequest,
@@ -218,8 +217,6 @@ class Liveness:
             group = self._groups.get(group_id)
             if group is not None and group.leader == node and group.term == term:
                 group.advance_commit_index(commit)
-        if message.seq == COMMIT_NOTICE_SEQ:
-            return
         peer.allows_short_timeout = bool(message.seq & SHORT_TIMEOUT_FLAG)
         if not peer.allows_short_timeout:
             peer.full_timeout_until = context.now + context.settings.election_timeout

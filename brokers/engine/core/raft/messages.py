@@ -134,14 +134,25 @@ class SnapshotResponse(NamedTuple):
     boot: int
 
 
+class CommitNotice(NamedTuple):
+    """Announces the leader's commit index. It has no response.
+
+    It is encoded as a ``Heartbeat`` with ``seq`` 0, which earlier releases understand. Only they use ``boot`` and
+    ``digest``.
+    """
+
+    group: int
+    term: int
+    commit: int
+    boot: int
+    digest: int
+
+
 SHORT_TIMEOUT_FLAG = 1 << 63
 """Set in ``Heartbeat.seq`` if the receiver may apply ``Settings.short_timeout`` to the sender.
 
 Earlier releases only echo the number and never set the flag, so they keep the full timeout in both directions.
 """
-
-COMMIT_NOTICE_SEQ = 0
-"""The ``Heartbeat.seq`` of an extra heartbeat that only announces a commit. It needs no response."""
 
 
 class Heartbeat(NamedTuple):
@@ -189,8 +200,9 @@ GroupMessage = (
     | InstallSnapshot
     | SnapshotChunk
     | SnapshotResponse
+    | CommitNotice
 )
-ORDERED_MESSAGES = (AppendEntries, InstallSnapshot, SnapshotChunk, TimeoutNow)
+ORDERED_MESSAGES = (AppendEntries, InstallSnapshot, SnapshotChunk, TimeoutNow, CommitNotice)
 """Message types that must reach a follower in order. All others are small and may overtake them."""
 NodeMessage = Heartbeat | HeartbeatResponse | ClaimsRequest | Claims
 Message = GroupMessage | NodeMessage
@@ -232,6 +244,8 @@ def encode(message: Message) -> list[bytes]:
     if isinstance(message, Heartbeat):
         head = _HEARTBEAT.pack(11, message.boot, message.seq, message.digest, len(message.commits))
         return [head + _encode_claims(message.commits)]
+    if isinstance(message, CommitNotice):
+        return encode(Heartbeat(message.boot, 0, message.digest, [message[:3]]))
     if isinstance(message, Claims):
         return [_CLAIMS.pack(14, message.boot, len(message.claims)) + _encode_claims(message.claims)]
     if isinstance(message, InstallSnapshot):
@@ -361,7 +375,10 @@ def _decode_claim_list(name: str, count: int, view: memoryview, start: int) -> l
 
 def _decode_heartbeat(view: memoryview) -> Message:
     _, boot, seq, digest, count = _unpack_header("Heartbeat", _HEARTBEAT, view)
-    return Heartbeat(boot, seq, digest, _decode_claim_list("Heartbeat", count, view, _HEARTBEAT.size))
+    commits = _decode_claim_list("Heartbeat", count, view, _HEARTBEAT.size)
+    if seq == 0 and count == 1:
+        return CommitNotice(*commits[0], boot, digest)
+    return Heartbeat(boot, seq, digest, commits)
 
 
 def _decode_claims(view: memoryview) -> Message:

@@ -100,13 +100,14 @@ def test_a_fence_takes_one_round_trip_when_all_nodes_have_applied_the_change() -
 
 def test_a_fence_of_an_own_command_uses_the_reports_that_arrive_before_and_after_it() -> None:
     network = Network()
+    network.apply(1, 1, 2, 3, submitter=1)
     network.stalled = {(1, 2), (1, 3)}  # A request would not arrive.
-    network.apply(1, 2, submitter=1)
+    network.apply(2, 2, submitter=1)
     network.deliver()
-    network.apply(1, 1)
+    network.apply(2, 1)
     completed = network.fence(1, is_own_command=True)
     assert not completed
-    network.apply(1, 3, submitter=1)
+    network.apply(2, 3, submitter=1)
     network.deliver()
     assert completed
     assert not any(network.frames[pair] for pair in network.stalled)
@@ -122,11 +123,19 @@ def test_a_report_of_an_earlier_command_does_not_complete_a_fence() -> None:
 
 def test_a_peer_that_does_not_report_a_command_is_asked_on_the_next_tick() -> None:
     network = Network()
-    network.apply(1, 1, 2, 3)
+    network.apply(1, 1, 2, 3, submitter=1)
+    network.deliver()
+    network.apply(2, 1, 2, 3)
     completed = network.fence(1, is_own_command=True)
     assert not completed
     network.run(TICK_S)
     assert completed
+
+
+def test_a_peer_that_has_never_reported_unasked_is_asked_at_once() -> None:
+    network = Network()
+    network.apply(1, 1, 2, 3)
+    assert network.fence(1, is_own_command=True)
 
 
 def test_the_majority_keeps_its_leases_without_interruption_when_a_node_fails() -> None:

@@ -11,6 +11,7 @@ from brokers.engine.core.raft.messages import (
     AppendEntriesResponse,
     Claims,
     ClaimsRequest,
+    CommitNotice,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
@@ -46,7 +47,8 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(SnapshotResponse, number, number, number, number, number),
     st.builds(HeartbeatResponse, number, number, number),
     st.builds(ClaimsRequest, number),
-    st.builds(Heartbeat, number, number, number, triples),
+    st.builds(Heartbeat, number, st.integers(1, (1 << 64) - 1), number, triples),
+    st.builds(CommitNotice, number, number, number, number, number),
     st.builds(Claims, number, triples),
     st.builds(
         lambda group, prev, items: AppendEntries(group, 5, prev, 4, 3, 2, entries(group, prev + 1, items)),
