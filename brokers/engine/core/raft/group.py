@@ -25,6 +25,7 @@ from brokers.engine.core.raft.log import LogIndex, clip, merge
 from brokers.engine.core.raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
+    CommitNotice,
     GroupMessage,
     InstallSnapshot,
     PreVote,
@@ -56,7 +57,7 @@ MAX_DEFERRED_ENTRY_BYTES = 16 << 10
 """A larger entry is sent to all followers at once, because batching would save little."""
 
 _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
-_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
+_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow | CommitNotice
 
 
 class Group:
@@ -514,14 +515,8 @@ class Group:
         if progress.state is not _REPLICATE or progress.next_index <= self.log.last:
             self._send_missing_entries(progress, has_priority)
         if progress.sent_commit_index < self.commit_index:
-            settings = self.context.settings
-            if (
-                self.id in settings.eager_groups
-                and progress.state is _REPLICATE
-                and not progress.is_paused(settings)
-            ):
-                self._maybe_send_append(progress)
-                self._await_response(progress)
+            if self.id in self.context.settings.eager_groups and progress.state is _REPLICATE:
+                self._send_commit_notice(progress)
             self.schedule_commit_update(progress)
 
     def _send_missing_entries(self, progress: Progress, has_priority: bool) -> None:
@@ -545,14 +540,16 @@ class Group:
             # The entries that the follower needs have been compacted away (7).
             if not self._maybe_send_append(progress):
                 self._offer_snapshot(progress)
-        self._await_response(progress)
-
-    def _await_response(self, progress: Progress) -> None:
-        """Have ``retry`` called if the follower owes a response and does not send it."""
         context, key = self.context, (self.id, progress.node)
         if key not in context.awaiting_response and progress.is_awaiting_response:
             context.awaiting_response[key] = progress
             progress.last_active_at = context.now
+
+    def _send_commit_notice(self, progress: Progress) -> None:
+        """Announce the commit index without asking for a response. The next heartbeat makes up for a loss."""
+        context, digest = self.context, progress.peer.led_by_us.digest
+        context.send(progress.node, CommitNotice(self.id, self.term, self.commit_index, context.boot, digest))
+        progress.sent_commit_index = self.commit_index
 
     def _add_follower(self, node: int) -> None:
         self.progress[node] = Progress(self.context.peer(node), self.log.last + 1, self.context.now)
@@ -855,6 +852,10 @@ class Group:
     def _append_config(self, entry: Entry) -> None:
         self.configs.append((entry.index, Membership.decode(entry.payload)))
         self.adopt_membership()
+
+    def on_commit_notice(self, node: int, message: CommitNotice) -> None:
+        if node == self.leader:
+            self.advance_commit_index(message.commit)
 
     def advance_commit_index(self, commit: int) -> None:
         """Advance the commit index to the leader's, but only as far as the logs are known to match.
@@ -1530,6 +1531,7 @@ _HANDLERS: dict[type, Callable[..., None]] = {
     RequestVoteResponse: Group.on_vote_response,
     AppendEntries: Group.on_append,
     AppendEntriesResponse: Group.on_append_response,
+    CommitNotice: Group.on_commit_notice,
     TimeoutNow: Group.on_timeout_now,
     InstallSnapshot: Group.on_install,
     SnapshotChunk: Group.on_chunk,
