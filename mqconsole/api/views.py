@@ -90,6 +90,8 @@ class NodeDetail(ResponseSchema):
     stop_requested_at: float | None = Field(description="Unix time since which the node prepares to stop.")
     totals: dict[str, int] = Field(description="Client activity counters since the node started.")
     queue_totals: dict[str, dict[str, int]] = Field(description="Message counters by queue type.")
+    unroutable_rate: float | None = Field(description="Messages per second that match no queue.")
+    unroutable_exchanges: list[str] = Field(description="The exchanges that receive most of these messages.")
 
 
 class NodeList(ResponseSchema):

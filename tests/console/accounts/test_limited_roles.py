@@ -127,6 +127,8 @@ def test_api_does_not_reveal_other_queues(limited_user: User) -> None:
     for path, has_queue_name in all_urls(OTHER_QUEUE):
         if path.startswith(("/api/", "/metrics")):
             response = client.get(path)
+            if response.status_code == 405:
+                response = client.post(path, b"{}", content_type="application/json")
             assert OTHER_QUEUE.encode() not in response.content, path
             assert not has_queue_name or response.status_code == 403, path
     listing = client.get("/api/v1/clusters/local/queues").json()

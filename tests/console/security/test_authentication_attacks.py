@@ -81,11 +81,11 @@ def test_destructive_operation_requires_reauthentication_after_stale_login(
             operator.post(DISCARD_URL, FORM | {"proof_password": wrong}, headers=headers).status_code == 409
         )
     assert not Operation.objects.exists()
-    # The re-authentication form carries the original fields.
+    # A page carries the original fields. With htmx, the browser repeats the original request instead.
     html = response.content.decode()
     resubmitted = dict(re.findall(r'<textarea name="(\w+)" hidden>\n([^<]*)</textarea>', html))
-    assert resubmitted == FORM
-    confirm(operator, DISCARD_URL, resubmitted | {"proof_password": PASSWORD}, headers=headers)
+    assert resubmitted == ({} if htmx else FORM)
+    confirm(operator, DISCARD_URL, FORM | {"proof_password": PASSWORD}, headers=headers)
     assert Operation.objects.get().reason == "old"
     Operation.objects.update(state="done")
     confirm(operator, DISCARD_URL, FORM, headers=headers)  # the authentication is now recent
