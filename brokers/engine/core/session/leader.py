@@ -410,7 +410,7 @@ class QueueLeader:
                 is_urgent=self.dispatcher.groups is not None and self._waits_for_acks(),
             )
         ):
-            settlement_entries[:0] = settlements.take_entries()
+            settlement_entries[:0] = settlements.take_entries(now)
         self._entries_before_publishes = len(settlement_entries) if deduplicates else 0
         payloads = settlement_entries + publishes if deduplicates else publishes + settlement_entries
         proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = []

@@ -106,6 +106,7 @@ class Settlements:
         self.pending: dict[SettleOutcome, list[Run]] = {}
         self.acks_due = 0
         self._pending_ack_count = 0
+        self._taken_at = 0
         self.pending_returns: deque[tuple[MessageEvent, Recipient | None, ReturnReason, Iterator[Run]]] = (
             deque()
         )
@@ -221,9 +222,12 @@ class Settlements:
             return False
         if is_urgent or self._pending_ack_count >= MAX_PENDING_ACKS:
             return True
+        # In a queue with few messages, the acks would otherwise mostly need a consensus round of their own.
+        if piggyback and now - self._taken_at >= ACK_INTERVAL_MS:
+            return True
         return now >= self.acks_due or len(self.pending) > 1 or SettleOutcome.ACK not in self.pending
 
-    def take_entries(self) -> list[bytes]:
+    def take_entries(self, now: int) -> list[bytes]:
         """Return the log entries for all pending settlements."""
         unready = self._dispatcher.unready
         payloads: list[bytes] = []
@@ -235,5 +239,6 @@ class Settlements:
                     entries.encode_settle(outcome, part, -1 if unready is None else unready.settle(part))
                 )
         self.pending.clear()
+        self._taken_at = now
         self.acks_due = self._pending_ack_count = 0
         return payloads
