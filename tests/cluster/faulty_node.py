@@ -33,7 +33,7 @@ CLOCK_OFFSET_ENV = "MQ_TEST_AHEAD"
 
 def inject_faults() -> None:
     """Patch the faults into the engine."""
-    apply, pieces, receive = QueueState.apply, Deliveries._read_pieces, QueueLink.receive
+    apply, read_pieces, receive = QueueState.apply, Deliveries._read_pieces, QueueLink.receive
     skip_divergence = [FAULTY_NODE not in sys.argv]
     scrub.ROUND_INTERVAL_S = 1.0
 
@@ -46,9 +46,9 @@ def inject_faults() -> None:
             self.bytes += 1
         return result
 
-    def faulty_pieces(self: Deliveries, assignment: Any, max_bytes: int = 1) -> Any:
-        result = pieces(self, assignment, max_bytes)
-        if FAULTY_NODE in sys.argv and any(LEADER_POISON in data for _, _, _, data in result):
+    def faulty_pieces(self: Deliveries, assignment: Any, pieces: Any, max_bytes: int = 1) -> Any:
+        result = read_pieces(self, assignment, pieces, max_bytes)
+        if FAULTY_NODE in sys.argv and any(LEADER_POISON in data for _, _, _, data in pieces):
             raise ZeroDivisionError("planted")
         return result
 
