@@ -57,7 +57,7 @@ MAX_DEFERRED_ENTRY_BYTES = 16 << 10
 """A larger entry is sent to all followers at once, because batching would save little."""
 
 _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
-_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow | CommitNotice
+_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
 
 
 class Group:
@@ -340,10 +340,15 @@ class Group:
         )
         term = message.term if granted else self.term
         context.send_durable(self, node, PreVoteResponse(self.id, term, granted))
-        is_behind = (message.last_term, message.last_index) < (self.log.last_term, self.log.last)
-        if is_behind and self.role is Role.FOLLOWER and not self.leader and not self.campaign_attempts:
-            # The sender cannot win, as is usual for a spare follower. Waiting would only prolong the outage.
-            self.campaign()
+
+    def should_campaign_instead(self, message: PreVote) -> bool:
+        """Return whether this member should campaign now, because the pre-candidate's log is too short to win.
+
+        That is usual for a spare follower, and waiting for the election timer would only prolong the outage.
+        """
+        if self.role is not Role.FOLLOWER or self.leader or self.campaign_attempts:
+            return False
+        return (message.last_term, message.last_index) < (self.log.last_term, self.log.last)
 
     def _yields_to(self, node: int, message: PreVote) -> bool:
         """Break a tie between pre-candidates: the more up-to-date log wins, then the higher node ID."""
@@ -915,6 +920,8 @@ class Group:
         Return None if a newer snapshot from the leader is already in the log and about to replace ``state``.
         Writing an older one after it would make recovery start from the older one.
 
+        A leader first sends its deferred entries. A spare follower would otherwise need the snapshot instead.
+
         Raises:
             ValueError: If ``index`` is not applied, or ``keep_from`` is outside the log.
         """
@@ -936,6 +943,9 @@ class Group:
                 f"cannot snapshot Raft group {self.id}: the term of log entry {index} or {keep_from - 1} "
                 "is not known"
             )
+        for progress in self.progress.values():
+            if progress.state is _REPLICATE and self.log.first <= progress.next_index < keep_from:
+                self.replicate_to(progress)
         return Snapshot(self.id, index, term, self.membership_at(index).encode(base), state, keep_from)
 
     def compact(self, snapshot: Snapshot) -> None:

@@ -15,6 +15,7 @@ from brokers.engine.core.raft.messages import (
     HeartbeatResponse,
     Message,
     NodeMessage,
+    PreVote,
 )
 from brokers.engine.core.raft.node_context import InstallDone, NodeContext, RepairDone, Timer
 from brokers.engine.core.raft.peers import Peer
@@ -261,6 +262,8 @@ class Multi:
             group = self._groups.get(message.group)
             if group is not None:
                 group.receive(peer, message)
+                if type(message) is PreVote and group.should_campaign_instead(message):
+                    self.campaign(group.id, now)
         elif isinstance(message, Heartbeat):
             liveness.on_heartbeat(peer, message)
         elif isinstance(message, HeartbeatResponse):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
 import pytest
 
 from brokers.engine.core.raft.group import MAX_DEFERRED_ENTRY_BYTES
-from brokers.engine.core.raft.types import Settings
+from brokers.engine.core.raft.messages import InstallSnapshot
+from brokers.engine.core.raft.types import Membership, Role, Settings
 from tests.unit.engine.raft.cluster import Cluster
 
 
@@ -106,3 +109,61 @@ def test_campaign_of_the_spare_follower_makes_the_other_one_campaign() -> None:
     cluster.settle()
     assert cluster[needed].payloads() == [b"x"] * 4
     assert cluster[needed].multi.is_leader(1)
+
+
+def test_campaigns_after_rejected_pre_votes_respect_the_election_limit() -> None:
+    groups, limit = tuple(range(1, 41)), 4
+    cluster = Cluster(groups=groups, settings=Settings(max_concurrent_elections=limit))
+    for group in groups:
+        cluster.elect(1, group)
+    tick(cluster)
+    for group in groups * 3:
+        cluster[1].multi.propose(group, b"x")
+        cluster.settle()
+    needed = cluster[min(lags(cluster), key=lags(cluster).__getitem__)]
+    cluster.isolate(1)
+    needed.hold_disk = True  # Its elections cannot finish.
+    for node in (2, 3):
+        cluster[node].multi.link_down(1, cluster.now)
+    for _ in range(20):  # No election times out this early, so none gives up its slot.
+        tick(cluster)
+        assert sum(needed.multi.status(group).role is not Role.FOLLOWER for group in groups) <= limit
+    needed.hold_disk = False
+    needed.sync(cluster.now)
+    cluster.run(2)
+    assert all(needed.multi.is_leader(group) for group in groups)
+
+
+def test_compaction_does_not_force_a_snapshot_on_the_spare_follower() -> None:
+    cluster = busy_cluster()
+    propose(cluster, 3)
+    leader = cluster[1]
+    index = leader.multi.status(1).commit
+    snapshot = leader.multi.make_snapshot(1, index, b"state", index + 1)
+    assert snapshot is not None
+    leader.disk.append(0, [snapshot])
+    leader.multi.compact(snapshot)
+    tick(cluster)
+    sent = [message for ready in leader.ready for _, message in ready.messages]
+    assert not any(isinstance(message, InstallSnapshot) for message in sent)
+    assert not any(lags(cluster).values())
+
+
+def test_removed_leader_is_replaced_without_a_tick() -> None:
+    cluster = busy_cluster(4)
+    cluster[1].multi.change_membership(1, Membership((2, 3, 4)))
+    cluster.settle()
+    assert not cluster[1].multi.is_leader(1)
+    assert any(cluster[node].multi.is_leader(1) for node in (2, 3, 4))
+
+
+def test_five_replicas_commit_at_once_soon_after_any_two_disks_stall() -> None:
+    for stalled in combinations(range(1, 6), 2):
+        cluster = busy_cluster(5)
+        for node in stalled:
+            cluster[node].hold_disk = True
+        for _ in range(3):
+            propose(cluster, 3)
+            tick(cluster)
+        propose(cluster, 3)
+        assert uncommitted_count(cluster) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from brokers.engine.core.raft.messages import CommitNotice
 from tests.unit.engine.raft.cluster import Cluster
 
 
@@ -72,3 +73,13 @@ def test_long_peer_outage_counts_as_one_doubt() -> None:
     cluster.isolate(3)
     cluster.run(30)
     assert doubt_count(cluster) == before + 1
+
+
+def test_commit_notice_from_a_failed_leader_does_not_prevent_an_election() -> None:
+    cluster = cluster_with_stable_leader()
+    cluster.isolate(1)
+    for node in (2, 3):
+        cluster[node].multi.link_down(1, cluster.now)
+        cluster[node].multi.receive(1, CommitNotice(1, 5, 1, cluster[1].boot, 0), cluster.now)
+    cluster.run(2)
+    assert any(cluster[node].multi.is_leader(1) for node in (2, 3))
