@@ -126,7 +126,8 @@ def test_counters_survive_leader_change_and_queue_deletion(
 
 def test_every_exported_metric_has_a_value(cluster: Cluster, adapter: EmbeddedCluster) -> None:
     with channel_on(cluster, "node3") as channel:
-        channel.queue_declare("measured", durable=True, arguments={"x-max-length": 10})
+        gate = {"x-delivery-rate": 100, "x-breaker-threshold": 50, "x-delivery-paused": True}
+        channel.queue_declare("measured", durable=True, arguments={"x-max-length": 10, **gate})
         channel.basic_publish("", "measured", b"x")
         channel.basic_consume("measured", lambda *args: None)
         cluster.wait_for(

@@ -31,7 +31,7 @@ from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton
-from tests.timeouts import until
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 SOURCE, TARGET = "source", "target"
 UNCONVERTIBLE: dict[str, Any] = {"body": b"x", "inferred": True, "properties": {"id": uuid.UUID(int=1)}}
@@ -143,8 +143,10 @@ def embedded(shop: Broker, nodes: EmbeddedNodes, settings: Any) -> Iterator[Brok
 
 @pytest.mark.parametrize(("name", "source_type"), [("shop", "stream"), ("embedded", "quorum")])
 def test_a_replay_inspects_the_whole_selection(
-    shop: Broker, embedded: Broker, name: str, source_type: str
+    shop: Broker, embedded: Broker, name: str, source_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # After this timeout, a plan assumes that every bound queue gets all messages.
+    monkeypatch.setattr("brokers.operations.destinations.ROUTING_TIMEOUT_S", WAIT_TIMEOUT_S)
     broker = shop if name == "shop" else embedded
     broker.declare(SOURCE, source_type)
     broker.declare(TARGET, "quorum")

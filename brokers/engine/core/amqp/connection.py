@@ -21,7 +21,7 @@ from brokers.engine.core.amqp.constants import ConnectionSettings, ConnectionSta
 from brokers.engine.core.amqp.control import handle_control_frame
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.frames import HEARTBEAT, frame_not_expected, method_frame, unknown_frame
-from brokers.engine.core.amqp.limits import OVERRUN_S, TIME_SLICE_S
+from brokers.engine.core.amqp.limits import TIME_SLICE_S
 from brokers.engine.core.amqp.routes import RouteCache
 from brokers.engine.core.amqp.scanner import scan
 
@@ -404,16 +404,14 @@ class Connection:
     # Input.
 
     def _process(self) -> None:
-        time_slice = self.broker.slice
-        now = time_slice.clock()
-        if now >= time_slice.end + OVERRUN_S:
+        if self.broker.slice.is_overrun:
             # A single frame can be expensive, and any number of sockets can be readable in one event loop
             # iteration.
             self._wait_for_slice()
             return
         if self._pending_close is not None:
             self.close(self._pending_close)
-        self._input_started_at = now
+        self._input_started_at = self.broker.slice.clock()
         buf = self._read_buffer.take()
         if self.state is _HEADER:
             buf = self._protocol_header(buf)
