@@ -747,24 +747,37 @@ class Node:
             return
         self.turn_count += 1
         try:
-            has_more = self.broker.slice.run_deferred()
+            self.broker.slice.run_deferred()
             self.queues.flush_links()
             deadline = time.monotonic() + MAX_TURN_S
-            has_more |= self._process(deadline)
+            self._process(deadline)
             if self.replication.has_unwritten_records:
                 self.replication.write()
                 if self.replication.has_work:
-                    has_more |= self._process(deadline)
-            self.scheduler.is_scheduled = False  # This iteration has served all wake() calls so far.
-            if has_more or self.replication.has_unwritten_records:
+                    self._process(deadline)
+            self.scheduler.is_scheduled = False
+            if self._has_work():
                 self.scheduler.wake()
             if self.queues.stale_stats:
                 self.view.on_queues_changed()
         except Exception as error:
             self.scheduler.fail(error)
 
-    def _process(self, deadline: float) -> bool:
-        """Run Raft and the queues until ``deadline``, and write to the sockets. Return whether work remains."""
+    def _has_work(self) -> bool:
+        """Return whether another iteration is needed.
+
+        ``wake`` has no effect during an iteration, so work that is missing here would wait for the next tick.
+        """
+        return bool(
+            self.queues.has_work
+            or self.replication.has_work
+            or self.replication.has_unwritten_records
+            or self.sockets.dirty
+            or self.broker.slice.deferred_count
+        )
+
+    def _process(self, deadline: float) -> None:
+        """Run Raft and the queues until ``deadline``, and write to the sockets."""
         replication, peers = self.replication, self.peers
         # Commits go first, so that one run of a queue's leader handles them together with new publishes.
         replication.turn(peers, self.applier, deadline)
@@ -780,7 +793,6 @@ class Node:
         peers.flush()
         if self.sockets.dirty:
             self.sockets.flush()
-        return self.queues.has_work or replication.has_work
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:

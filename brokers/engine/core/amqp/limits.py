@@ -28,7 +28,7 @@ class TimeSlice:
         self.clock = clock
         self._end: float | None = None
         self._lanes: OrderedDict[Hashable, deque[Callable[[], None]]] = OrderedDict()
-        self._waiting_count = 0
+        self.deferred_count = 0
 
     @property
     def end(self) -> float:
@@ -55,7 +55,7 @@ class TimeSlice:
         lane does not delay the others.
         """
         self._lanes.setdefault(lane, deque()).append(callback)
-        self._waiting_count += 1
+        self.deferred_count += 1
 
     def run(self, action: Callable[[], None]) -> None:
         """Call ``action`` now, or in a later event loop iteration if this one is far over its time.
@@ -70,12 +70,12 @@ class TimeSlice:
     def run_deferred(self) -> bool:
         """Start a new time slice and run deferred callbacks until it ends. Return whether any are still waiting."""
         self._end = None
-        for _ in range(self._waiting_count):
+        for _ in range(self.deferred_count):
             lane, waiting = self._lanes.popitem(last=False)
             callback = waiting.popleft()
             if waiting:
                 self._lanes[lane] = waiting
-            self._waiting_count -= 1
+            self.deferred_count -= 1
             callback()
             if self.is_over:
                 break

@@ -529,9 +529,12 @@ class Queues:
             except Exception as error:
                 contain(group, error, self._on_fault)
         if replica.leader is not None:
-            replica.leader.send_confirms()
-            for node, message in replica.leader.take_messages():
-                self.send(node, message)
+            try:
+                replica.leader.send_confirms()
+                for node, message in replica.leader.take_messages():
+                    self.send(node, message)
+            except Exception as error:
+                contain(group, error, self._on_fault)
             self.schedule_leader(replica)
 
     def _record_failover(

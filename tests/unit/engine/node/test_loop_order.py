@@ -7,6 +7,7 @@ import gc
 import weakref
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,8 @@ from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.port import Delivery, Outcome
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.queue.entries import SETTLE
+from brokers.engine.core.session import messages as m
+from brokers.engine.node.listeners.amqp import WRITE_HIGH_WATER_BYTES
 from tests.unit.engine.node.test_queue_rows import node_with_queues
 from tests.unit.engine.session.test_session import FakeConsumer
 
@@ -57,6 +60,75 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
 
     asyncio.run(run())
     assert events[events.index("got") :][:2] == ["got", "answered"]
+
+
+def test_output_beyond_one_write_does_not_wait_for_a_tick(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        node = await node_with_queues(tmp_path, 0)
+        _, writer = await asyncio.open_connection("127.0.0.1", node.local.me.amqp)
+        while not node.sockets.by_connection or node.scheduler.is_scheduled:
+            await asyncio.sleep(0)
+        [client] = node.sockets.by_connection.values()
+        # A client that reads fast never fills the transport's buffer, so ``resume_writing`` is not called.
+        monkeypatch.setattr(client, "_transport", Mock(**{"get_write_buffer_size.return_value": 0}))
+        client.connection.write(bytes(8 * WRITE_HIGH_WATER_BYTES))
+        while node.scheduler.is_scheduled:
+            node._turn()
+        unsent_bytes = client.unsent_bytes
+        monkeypatch.undo()
+        writer.close()
+        await node.stop()
+        assert unsent_bytes == 0
+
+    asyncio.run(run())
+
+
+def test_input_deferred_during_an_iteration_does_not_wait_for_a_tick(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        node = await node_with_queues(tmp_path, 0)
+        resume = Mock()
+        with monkeypatch.context() as patched:
+            # as when a confirm resumes a connection whose buffered input exceeds the time slice
+            patched.setattr(node.queues, "flush_links", lambda: node.broker.slice.defer(resume))
+            node._turn()
+        while node.scheduler.is_scheduled:
+            node._turn()
+        call_count = resume.call_count
+        await node.stop()
+        assert call_count == 1
+
+    asyncio.run(run())
+
+
+def test_fault_while_sending_confirms_restarts_only_the_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        node = await node_with_queues(tmp_path, 1)
+        [info] = node.service.metadata.state.queues()
+        replica, link = node.queues.replicas[info.group], node.queues.link(info)
+        leader, send = replica.leader, node.queues.send
+
+        def fail_once(node_id: int, message: m.Message) -> None:
+            if isinstance(message, m.Published) and replica.leader is leader:
+                raise ValueError("cannot encode the confirm")
+            send(node_id, message)
+
+        monkeypatch.setattr(node.queues, "send", fail_once)
+        link.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
+        while link.committed_batches < 2 and not node.scheduler.failed.done():
+            await asyncio.sleep(0)
+        has_failed = node.scheduler.failed.done()
+        monkeypatch.undo()
+        await node.stop()
+        assert not has_failed
+        assert replica.state.messages == 2
+
+    asyncio.run(run())
 
 
 def test_deleted_queue_leaves_no_reference_cycles(tmp_path: Path) -> None:
