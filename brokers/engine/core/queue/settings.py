@@ -128,6 +128,7 @@ class QueueSettings:
         """Whether the queue accepts and dispatches the same messages, no matter when it learns of an ack."""
         return not (
             self.is_bounded
+            or self.ttl is not None
             or self.single_active
             or self.deduplication is not None
             or self.group_header is not None

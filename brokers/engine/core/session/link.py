@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Protocol
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.port import Delivery, Outcome
+from brokers.engine.core.amqp.properties import EXPIRATION
 from brokers.engine.core.messages.sampling import Sampler
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.consumers import WINDOW_BYTES
@@ -35,6 +36,8 @@ MAX_DELAYED_ACKS = 128
 """Maximum number of one consumer's acks that wait for ``QueueLink.release_acks``."""
 
 _ACK = Outcome.ACK
+_EXPIRATION_FLAG = EXPIRATION >> 8
+"""The flag of the ``expiration`` property in the octet at ``FLAGS_OFFSET``."""
 
 
 class Publisher(Protocol):
@@ -200,6 +203,7 @@ class QueueLink:
         self._supports_prepare = supports_prepare
         self._admit = admit
         self._schedule_acks = schedule_acks
+        self._needs_exact_credit = False
         self._has_scheduled_acks = False
         self._are_settlements_due = False
         self.held_messages: deque[tuple[int, m.Message]] = deque()
@@ -242,7 +246,17 @@ class QueueLink:
     def configure(self, settings: QueueSettings) -> None:
         """Apply the queue's settings."""
         self.settles_first = settings.deduplication is not None
-        self.delays_acks = settings.is_independent_of_acks
+        self.delays_acks = settings.is_independent_of_acks and not self._needs_exact_credit
+
+    def _stop_delaying_acks(self) -> None:
+        """Send all acks at once from now on.
+
+        A delayed ack hides credit from the leader. It would then expire a message with a TTL of 0, or assign
+        it to a consumer with a lower priority, although the acking consumer has room for it.
+        """
+        self._needs_exact_credit = True
+        self.delays_acks = False
+        self._expedite_settlements()
 
     # -- publishing -----------------------------------------------------------------------------------
 
@@ -270,6 +284,8 @@ class QueueLink:
             self._schedule_flush(self)
 
     def _close_batch(self) -> None:
+        if self._flags & _EXPIRATION_FLAG and self.delays_acks:
+            self._stop_delaying_acks()
         self._serial += 1
         parts = self._parts
         for sampler in self.samplers:
@@ -334,6 +350,8 @@ class QueueLink:
         linked = LinkedConsumer(consumer)
         linked.on_attached = on_attached
         self._consumers[number] = linked
+        if _priority(consumer) < 0:
+            self._stop_delaying_acks()
         if self.leader is not None:
             self._send_attach(self.leader, number, linked, ())
 
@@ -540,7 +558,7 @@ class QueueLink:
 
         Call once per event loop iteration.
         """
-        self._send_buffered(with_settlements=self._are_settlements_due)
+        self._send_buffered(with_delayed_acks=False)
         if self._limit_callbacks and self.leader is None:
             self._complete_limit_callbacks()
         if self._sent_serial < self._serial:
@@ -557,7 +575,7 @@ class QueueLink:
                 self._send_to_leader(m.Credit(self.group, number, linked.drained, linked.drained_bytes))
                 linked.drained = linked.drained_bytes = 0
 
-    def _send_buffered(self, *, with_settlements: bool = True) -> None:
+    def _send_buffered(self, *, with_delayed_acks: bool = True) -> None:
         self._dirty = False
         if self._pending_settlements and self.settles_first:
             self._send_settlements()
@@ -566,7 +584,7 @@ class QueueLink:
         if self.crashed or self._deleted:
             # A transaction can publish to a queue that was deleted after the message was routed.
             self._end_unconfirmed()
-        if with_settlements and self._pending_settlements:
+        if self._pending_settlements and (with_delayed_acks or self._are_settlements_due):
             self._send_settlements()
 
     def _send_settlements(self) -> None:
@@ -745,6 +763,10 @@ class QueueLink:
             self._credit_reader(message.consumer, len(batch) - len(matching))
             batch = matching
         if batch:
+            # The publisher may be on another node. One message per batch is enough to notice its TTLs.
+            header = batch[-1][3]
+            if self.delays_acks and len(header) > FLAGS_OFFSET and header[FLAGS_OFFSET] & _EXPIRATION_FLAG:
+                self._stop_delaying_acks()
             consumer.deliver(batch)
         if self._has_scheduled_acks:
             delayed = self._pending_settlements.get((message.consumer, _ACK))

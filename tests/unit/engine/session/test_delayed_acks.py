@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from typing import cast
 
@@ -9,9 +10,13 @@ import pytest
 
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.amqp.properties import EXPIRATION
 from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
 from brokers.engine.core.session.link import MAX_DELAYED_ACKS, QueueLink
 from tests.unit.engine.session.test_session import FakeConsumer, World
+
+PLAIN_HEADER = struct.pack(">HHQH", 60, 0, 4, 0)
+ZERO_TTL_HEADER = struct.pack(">HHQH", 60, 0, 4, EXPIRATION) + b"\x010"
 
 
 class Scene:
@@ -23,14 +28,16 @@ class Scene:
         self.world.settle()
         self.link = self.world.links[2]
         self.link.configure(settings or QueueSettings())
+        assert self.world.leader is not None
+        self.world.leader.limits.configure(settings or QueueSettings())
         self.link._schedule_acks = lambda link: None
         self.consumer = FakeConsumer(prefetch)
         self.link.attach(cast(Consumer, self.consumer), 1, lambda in_use: None)
         self.publish(message_count)
 
-    def publish(self, count: int) -> None:
+    def publish(self, count: int, header: bytes = PLAIN_HEADER, node: int = 2) -> None:
         for _ in range(count):
-            self.link.add(None, 0, b"\0\1q", b"h", b"body")
+            self.world.links[node].add(None, 0, b"\0\1q", header, b"body")
         self.world.settle()
 
     def settle(self, outcome: Outcome = Outcome.ACK) -> None:
@@ -62,6 +69,41 @@ def test_consumer_always_gets_its_full_prefetch(prefetch: int) -> None:
     scene.publish(3 * prefetch)
     for _ in range(2 * prefetch):
         assert len(scene.consumer.held) == prefetch
+        scene.settle()
+
+
+@pytest.mark.parametrize(
+    ("ttl", "first_header", "header", "node"),
+    [
+        (0, PLAIN_HEADER, PLAIN_HEADER, 3),
+        (None, ZERO_TTL_HEADER, ZERO_TTL_HEADER, 3),
+        (None, PLAIN_HEADER, ZERO_TTL_HEADER, 2),
+    ],
+    ids=["queue TTL", "remote publisher", "first TTL from a local publisher"],
+)
+def test_zero_ttl_messages_do_not_expire_while_the_consumer_has_room(
+    ttl: int | None, first_header: bytes, header: bytes, node: int
+) -> None:
+    scene = Scene(prefetch=2, message_count=0, settings=QueueSettings(ttl=ttl))
+    scene.publish(1, first_header, node)
+    scene.settle()
+    scene.publish(2, header, node)
+    assert len(scene.consumer.held) == 2
+
+
+def test_standby_consumer_gets_nothing_while_the_default_consumer_has_room() -> None:
+    scene = Scene(prefetch=2, message_count=1)
+    scene.settle()
+    standby = FakeConsumer(arguments={"x-priority": -1})
+    scene.link.attach(cast(Consumer, standby), 2, lambda in_use: None)
+    scene.world.settle()
+    scene.link.configure(QueueSettings())
+    for _ in range(2):
+        scene.publish(2)
+        assert not standby.received
+        scene.settle()
+        scene.settle()
+        scene.publish(1)
         scene.settle()
 
 
