@@ -69,7 +69,6 @@ def frame_batch(items: Iterable[Item], start: int, salt: int) -> Batch:
     offset = start
     buffers: list[bytes] = []
     headers: list[bytes] = []
-    offsets: list[int] = []
     placed_items: list[PlacedItem] = []
     for item in items:
         if isinstance(item, Entry):
@@ -91,11 +90,10 @@ def frame_batch(items: Iterable[Item], start: int, salt: int) -> Batch:
             buffers.append(header)
             buffers.extend(parts)
         headers.append(header)
-        offsets.append(offset)
         placed_items.append(PlacedItem(item, offset, length))
         offset += fmt.HEADER_BYTES + length
     # The trailer is the commit marker: recovery discards a final batch that lacks it.
-    trailer = fmt.pack_batch_record(offsets, headers, start, offset, salt)
+    trailer = fmt.pack_batch_record([placed.offset for placed in placed_items], headers, start, offset, salt)
     buffers.append(trailer)
     return Batch(buffers, placed_items, offset + len(trailer))
 

@@ -219,17 +219,15 @@ class Catalog:
         number = segment.number
         entry_count = 0
         for place in placed:
-            item, offset, length = place
+            index_item(table, place)
+            item = place.item
             if isinstance(item, Entry):
                 entry_count += 1
-                group_id, index, term, kind, _ = item
-                table.add_entry(group_id, index, term, kind, offset, length)
-                group = self.groups.get(group_id)
+                group = self.groups.get(item.group)
                 # Compare identity: an entry that was truncated or replaced while queued must not get a span.
-                if group is not None and group.cached_entries.get(index) is item:
-                    self.add_span(group, index, index, number)
+                if group is not None and group.cached_entries.get(item.index) is item:
+                    self.add_span(group, item.index, item.index, number)
             else:
-                index_item(table, place)
                 self._on_control_record_written(segment, table, item)
         self._tail_synced += entry_count
         self.evict()

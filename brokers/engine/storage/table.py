@@ -130,7 +130,7 @@ class GroupTable:
     def add_entry(self, index: int, term: int, kind: int, offset: int, length: int) -> None:
         """Add the entry stored at ``offset``, replacing any entries at or above ``index``."""
         runs = self.runs
-        if not runs or runs[-1].first + len(runs[-1].offsets) != index:
+        if not runs or runs[-1].last != index - 1:
             self.trim(index)
             if not runs or runs[-1].last != index - 1:
                 runs.append(Run(index, array("I"), array("I")))
@@ -159,7 +159,7 @@ class SegmentTable:
         return table
 
     def add_entry(self, group: int, index: int, term: int, kind: int, offset: int, length: int) -> None:
-        (self.tables.get(group) or self._for_group(group)).add_entry(index, term, kind, offset, length)
+        self._for_group(group).add_entry(index, term, kind, offset, length)
 
     def add_lost_entry(self, group: int, index: int) -> None:
         """Record a corrupt entry, which still replaces earlier entries at or above ``index``."""

@@ -167,8 +167,7 @@ class Writer:
                     self._write_sync_mark()
                 if self._catalog.needs_reclaim:
                     self._reclaim()
-                if self._reserve.is_incomplete:
-                    self._refill_reserve()
+                self._refill_reserve()
             self._shut_down()
         except Exception as error:
             # After any error, nothing more may be reported as durable. A failed fsync is not retried: Linux

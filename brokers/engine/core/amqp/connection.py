@@ -57,13 +57,11 @@ class ReadBuffer:
     def __contains__(self, marker: bytes) -> bool:
         return any(marker in chunk for chunk in self._chunks)
 
-    def add(self, data: bytes) -> bool:
-        """Buffer ``data``, and return ``has_enough``."""
+    def add(self, data: bytes) -> None:
         self._chunks.append(data)
         self._size += len(data)
         if len(self._chunks) > _MAX_CHUNKS:
             self._chunks = [b"".join(self._chunks)]
-        return self._size >= self._needed
 
     @property
     def has_enough(self) -> bool:
@@ -72,7 +70,7 @@ class ReadBuffer:
     def take(self) -> bytes:
         """Remove and return all buffered bytes."""
         chunks = self._chunks
-        self._chunks, self._size, self._needed = [], 0, 1
+        self.clear()
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def put_back(self, rest: bytes, needed: int) -> None:
@@ -249,7 +247,8 @@ class Connection:
             return
         self._suppress_wake = self._is_receiving = True
         try:
-            if self._read_buffer.add(data) and not self.is_stalled:
+            self._read_buffer.add(data)
+            if self._read_buffer.has_enough and not self.is_stalled:
                 self._process()
         finally:
             self._is_receiving = False
@@ -409,8 +408,7 @@ class Connection:
             # iteration.
             self._wait_for_slice()
             return
-        if self._pending_close is not None:
-            self.close(self._pending_close)
+        self.close_if_pending()
         self._input_started_at = self.broker.slice.clock()
         buf = self._read_buffer.take()
         if self.state is _HEADER:

@@ -399,7 +399,7 @@ class Dispatcher:
         if self.groups is None or (run := self.groups.next()) is None:
             return None
         if run[0] >= ceiling:
-            # A probe passes over deliverable messages, so ``cursor`` cannot find this one by itself.
+            # A probe skips deliverable messages, so record this position for ``cursor``.
             self.groups.requested_end = max(self.groups.requested_end, run[0] + 1)
             return None
         return ReadyRun(None, run[0], *self._ready.split_at_redelivery(run[0], min(run[1], ceiling)))

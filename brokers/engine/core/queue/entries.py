@@ -135,7 +135,7 @@ def encode_publish(
     appended after the messages. The batch is not copied if the caller holds no other reference to it.
     """
     if accepted is None:
-        accepted = _batch.unpack_from(batch, BATCH_OFFSET)[2]
+        accepted = batch_identity(batch)[2]
     head = _stamp.pack(KEYED if keys else PUBLISH, stamp, accepted)
     if has_high_priority:
         origin, serial, count, flags, body_bytes = _batch.unpack_from(batch, BATCH_OFFSET)

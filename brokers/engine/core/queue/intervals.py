@@ -98,9 +98,7 @@ class IntervalSet:
         """Remove [start, end) and return the intervals that were members."""
         if end <= start or not self.size:
             return []
-        block_index, block = (
-            (0, self._blocks[0]) if len(self._blocks) == 1 else self._merge_blocks(start, end)
-        )
+        block_index, block = self._merge_blocks(start, end)
         low = bisect_right(block, start)
         # Fast path: remove a run, or the start of one.
         if low % 2 and block[low - 1] == start and end <= block[low]:

@@ -125,7 +125,7 @@ class QueueSettings:
 
     @property
     def is_independent_of_acks(self) -> bool:
-        """Whether the queue accepts and dispatches the same messages, no matter when it learns of an ack."""
+        """True if a delayed ack does not change which messages the queue accepts or dispatches."""
         return not (
             self.is_bounded
             or self.ttl is not None

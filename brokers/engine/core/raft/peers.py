@@ -224,9 +224,7 @@ class Progress:
         """Record that the entries up to ``index`` are durable on the follower."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
-            size = inflight.popleft()[1]
-            self.inflight_bytes -= size
-            self.peer.inflight_bytes -= size
+            self.set_inflight_bytes(self.inflight_bytes - inflight.popleft()[1])
         if index > self.match_index:
             self.match_index = index
         if self.next_index <= index:
@@ -235,8 +233,7 @@ class Progress:
     def on_sent(self, last: int, size: int) -> None:
         """Record an append of ``size`` bytes that ends at index ``last``."""
         self.inflight.append((last, size))
-        self.inflight_bytes += size
-        self.peer.inflight_bytes += size
+        self.set_inflight_bytes(self.inflight_bytes + size)
 
     def is_paused(self, settings: Settings) -> bool:
         """Return whether sending must wait for an acknowledgment."""

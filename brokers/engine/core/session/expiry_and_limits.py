@@ -18,7 +18,7 @@ from brokers.engine.core.amqp.properties import EXPIRATION, parse_expiration, pr
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.delivery import Dispatcher, UnreadyBytes
 from brokers.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
-from brokers.engine.core.queue.intervals import to_runs
+from brokers.engine.core.queue.intervals import count_positions, to_runs
 from brokers.engine.core.queue.journal import EVENT_BY_OUTCOME, MessageEvent
 from brokers.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, QueueSettings
 from brokers.engine.core.queue.state import DeadLettersPending, Enqueued, Postponed, QueueState, Returned
@@ -64,7 +64,6 @@ class ExpiryAndLimits:
         record_event: Callable[[MessageEvent, None, Iterable[Run]], None],
     ) -> None:
         self.settings = DEFAULT_SETTINGS
-        self._is_bounded = False
         self.admits_everything = True
         """True if the messages in the queue have no influence on whether a publish is accepted."""
         self.pending_removals: list[tuple[SettleOutcome, list[Run]]] = []
@@ -105,7 +104,6 @@ class ExpiryAndLimits:
     def configure(self, settings: QueueSettings) -> None:
         """Apply new queue settings."""
         self.settings = settings
-        self._is_bounded = settings.is_bounded
         self.admits_everything = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher
         dispatcher.consumers.is_single_active = settings.single_active
@@ -264,7 +262,7 @@ class ExpiryAndLimits:
             self._dispatcher.on_committed(self._dispatcher.settle(None, died))
             self._pending_dead_letters.extend(result.died)
             self._record_event(MessageEvent.DELIVERY_LIMIT, None, died)
-            self._parked_count = max(0, self._parked_count - sum(end - first for first, end in result.runs))
+            self._parked_count = max(0, self._parked_count - count_positions(result.runs))
             if result.delayed is None:
                 self._dispatcher.unpark(result.runs)
             else:
@@ -322,7 +320,7 @@ class ExpiryAndLimits:
             self._drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
             has_more = True
-        if done and self._is_bounded and self.drops_head and self._has_dying_capacity:
+        if done and self.drops_head and self._has_dying_capacity:
             has_more |= self._drop_excess()
         if self.settings.stream:
             has_more |= self._apply_stream_retention()
@@ -348,7 +346,7 @@ class ExpiryAndLimits:
     @property
     def drops_head(self) -> bool:
         """True if the queue has a length limit with ``drop-head`` overflow."""
-        return self._is_bounded and self.settings.overflow is Overflow.DROP_HEAD
+        return self.settings.is_bounded and self.settings.overflow is Overflow.DROP_HEAD
 
     @property
     def _has_dying_capacity(self) -> bool:

@@ -392,9 +392,7 @@ class QueueLeader:
         """
         limits, settlements, outbox, requests = self.limits, self._settlements, self._outbox, self._requests
         publishes = self._publishes.take_entries(now) if self._publishes.batches else []
-        settlement_entries = limits.take_entries(now)
-        if settlements.failed_deliveries:
-            settlement_entries[:0] = settlements.take_return_entries(now)
+        settlement_entries = settlements.take_return_entries(now) + limits.take_entries(now)
         others = self._take_other_entries(now, piggyback=bool(publishes or settlement_entries))
         if limits.pending_removals:
             for outcome, ranges in limits.pending_removals:
@@ -413,9 +411,9 @@ class QueueLeader:
             settlement_entries[:0] = settlements.take_entries(now)
         self._entries_before_publishes = len(settlement_entries) if deduplicates else 0
         payloads = settlement_entries + publishes if deduplicates else publishes + settlement_entries
-        proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = []
-        if payloads or others:
-            proposals = [(payload, []) for payload in payloads + others]
+        proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = [
+            (payload, []) for payload in payloads + others
+        ]
         if not settlements.pending:
             if outbox.settled_to or outbox.after_settlement:
                 outbox.schedule_settlement_replies(proposals, self.state.applied)
@@ -438,7 +436,7 @@ class QueueLeader:
             others.append(gate)
         if self._commands.closed and (close := self._commands.take_close_entry()) is not None:
             others.append(close)
-        if self.leadership.is_requested and self.leadership.needs_entry and not (piggyback or others):
+        if self.leadership.needs_entry and not (piggyback or others):
             # Any committed entry confirms leadership. Repeating the watermark changes no state.
             others.append(self._deliveries.watermark_entry())
         return others
@@ -569,11 +567,7 @@ class QueueLeader:
         if requests.commands:
             commands.serve(now, deadline)
             has_more |= commands.process_purges()
-        return (
-            has_more
-            or bool(dispatcher.expired)
-            or (dispatcher.groups is not None and dispatcher.is_searching)
-        )
+        return has_more or bool(dispatcher.expired) or dispatcher.is_searching
 
     def _serve_consumers(self) -> tuple[bool, bool]:
         """Deliver to consumers. Return whether work remains, and whether all deliverable messages are delivered."""
@@ -583,7 +577,7 @@ class QueueLeader:
             return False, True
         if dispatcher.has_demand() and self._deliveries.serve_consumers(ready):
             return True, False
-        if dispatcher.groups is not None and dispatcher.is_searching:
+        if dispatcher.is_searching:
             return False, False
         # Messages that the gate withholds expire and overflow like those of a queue without consumers.
         is_withheld = dispatcher.is_gated and not self.gate.allowance

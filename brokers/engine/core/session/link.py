@@ -297,7 +297,8 @@ class QueueLink:
             self._origin, self._serial, self._ends, parts, self._flags << 8, self._body_bytes
         )
         self.published += len(self._ends)
-        publish, size = m.Publish(self.group, batch, rest), len(batch) + len(rest)
+        publish = m.Publish(self.group, batch, rest)
+        size = publish.size
         self._load.bytes += size
         self._load.links[self] = None
         self.backlog_bytes += size
@@ -443,10 +444,7 @@ class QueueLink:
         pending = self._pending_settlements.setdefault(key, [])
         pending += positions
         if not (outcome is _ACK and self.delays_acks and _can_acks_wait(consumer, len(pending))):
-            self._are_settlements_due = True
-            if not self._dirty:
-                self._dirty = True
-                self._schedule_flush(self)
+            self._expedite_settlements()
         elif not self._has_scheduled_acks:
             self._has_scheduled_acks = True
             self._schedule_acks(self)

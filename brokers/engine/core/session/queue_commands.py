@@ -9,6 +9,7 @@ from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.delivery import Dispatcher
 from brokers.engine.core.queue.empty_check import EmptyCheck
 from brokers.engine.core.queue.entries import Run, SettleOutcome
+from brokers.engine.core.queue.intervals import count_positions
 from brokers.engine.core.queue.journal import MessageEvent
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.session import messages as m
@@ -127,7 +128,7 @@ class QueueCommands:
             if dropped:
                 self._settlements.add(SettleOutcome.PURGE, dropped)
                 self._recorder.record(MessageEvent.PURGED, None, dropped)
-                count += sum(stop - first for first, stop in dropped)
+                count += count_positions(dropped)
             if run is not None:
                 self.purges.appendleft((node, request, end, count))
                 return True

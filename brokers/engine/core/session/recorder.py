@@ -160,7 +160,7 @@ class Coalescer:
         if run is not None:
             self._done.append((key, run[0], run[1], run[3], run[4]))
         self._open[key] = [at, first, end - 1, end - first, 1]
-        self.is_full = len(self._done) + len(self._open) >= MAX_RECORDS
+        self.is_full = len(self) >= MAX_RECORDS
 
     def items(self) -> Iterator[tuple[Key, int, int, int, int]]:
         """Return the recorded delivery events as ``(key, time, first position, count, stride)``, oldest first.

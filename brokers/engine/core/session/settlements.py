@@ -111,7 +111,7 @@ class Settlements:
             deque()
         )
         """Messages that consumers have requeued or abandoned, and that are not ready again yet."""
-        self.failed_deliveries: list[Run] = []
+        self._failed_deliveries: list[Run] = []
 
     def on_settle(self, node: int, message: m.Settle) -> None:
         key = (node, message.consumer)
@@ -127,7 +127,7 @@ class Settlements:
                 self.pending_returns.append((MessageEvent.RETURNED, recipient, reason, _split_runs(returned)))
                 if reason is ReturnReason.UNSENT:
                     # A channel whose shared prefetch is exhausted returns a delivery, and then asks for it again.
-                    self._gate.refund(sum(end - first for first, end in returned))
+                    self._gate.refund(count_positions(returned))
                 if breaker is not None:
                     _record_outcome(breaker, recipient, returned, message.outcome)
         else:
@@ -135,7 +135,7 @@ class Settlements:
             # retry.
             will_retry = message.outcome == REJECT and self._limits.settings.retry_attempts
             settled = self._dispatcher.settle(key, message.runs, allow_late=not will_retry)
-            settled_count = reported_count if settled == message.runs else count_positions(settled)
+            settled_count = count_positions(settled)
             if consumer is None or not consumer.no_ack:  # A no-ack delivery implies its ack.
                 self._recorder.record(
                     MessageEvent.ACKED if message.outcome == ACK else MessageEvent.REJECTED,
@@ -191,9 +191,9 @@ class Settlements:
             self._recorder.record(event, recipient, requeued)
             self._limits.may_exceed_limit = True
             if reason is ReturnReason.FAILED:
-                self.failed_deliveries += requeued
+                self._failed_deliveries += requeued
             if park:
-                self._limits.add_parked(sum(end - first for first, end in requeued))
+                self._limits.add_parked(count_positions(requeued))
                 # As in RabbitMQ, the messages of a closed channel keep their place.
                 if event is MessageEvent.RETURNED and self._limits.requeues_to_back:
                     for run in requeued:
@@ -202,9 +202,9 @@ class Settlements:
 
     def take_return_entries(self, now: int) -> list[bytes]:
         """Return the entry that counts failed deliveries against the delivery limit, if there are any."""
-        if not self.failed_deliveries:
+        if not self._failed_deliveries:
             return []
-        returned, self.failed_deliveries = merge_runs(self.failed_deliveries), []
+        returned, self._failed_deliveries = merge_runs(self._failed_deliveries), []
         settings = self._limits.settings
         return [entries.encode_return(returned, settings.delivery_limit, now, settings.delayed_retry)]
 

@@ -301,7 +301,7 @@ class Replication:
         """
         ready = self.multi.take_ready()
         if ready is None:
-            return bool(self._unapplied) and self._apply(state_machines, deadline)
+            return self._apply(state_machines, deadline)
         if ready.records:
             self._token = ready.token
             self.log.append(ready.records, ready.token, defer_write=True)
@@ -325,8 +325,7 @@ class Replication:
                 self._queue_for_apply(group, low, high)
             else:
                 self._deferred[group] = (self._deferred.get(group, (low, 0))[0], high)
-        if self._unapplied:
-            self._apply(state_machines, deadline)
+        self._apply(state_machines, deadline)
         for group in ready.repaired:
             # Only after the metadata is applied, so that the replicas that it creates are still distrusted.
             self.log.mark_repaired(group)
