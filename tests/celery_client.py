@@ -24,7 +24,8 @@ def dead_letter_tasks(port: int, queue: str, dead: str) -> None:
     """Declare both queues, and dead-letter three ``shop.v2.charge`` tasks and one ``shop.mail`` task."""
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port)) as connection:
         channel = connection.channel()
-        channel.queue_declare(dead, durable=True)
+        # The console refuses to read a RabbitMQ quorum queue that has the default delivery limit.
+        channel.queue_declare(dead, durable=True, arguments={"x-queue-type": "classic"})
         arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
         channel.queue_declare(queue, durable=True, arguments=arguments)
         send_task(

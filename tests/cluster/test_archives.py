@@ -340,7 +340,8 @@ def test_restoring_a_deleted_queue_resumes_after_every_step(make_cluster: Any, s
     kind, params = RestoreQueue(), {"vhost": "/", "name": "orders"}
     with channel_on(cluster, "node1") as channel:
         channel.queue_declare("orders", exclusive=True)
-        until(local.queues, "the new queue is listed")
+        # The list can still contain the deleted queue.
+        until(lambda: any(not queue.replicated for queue in local.queues()), "the new queue is listed")
         assert "exclusive or in-memory" in kind.plan(local, local.adapter(), kind.load(params)).refusal
         channel.queue_delete("orders")
     until(lambda: not local.queues(), "the new queue is gone")

@@ -39,6 +39,8 @@ def test_definitions_round_trip_through_rabbitmq(
 
     content = EmbeddedCluster(nodes.config.home).content()
     api.post("definitions", body=for_rabbitmq(content.definitions()[1]))
+    # The import made quorum queues the default of every vhost, and other tests share this one.
+    api.put("vhosts", "/", body={"default_queue_type": "classic"})
     with _client(rabbit.ports[0], "ann") as client:
         client.channel().queue_declare("orders", passive=True)
     exported = api.get("definitions")

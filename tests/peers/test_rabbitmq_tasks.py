@@ -8,15 +8,15 @@ from brokers.engine.control.celery_tasks import parse_task
 from tests.bench.rabbitmq import RabbitCluster
 from tests.celery_client import dead_letter_tasks
 from tests.peers.clients import ONE_RELEASE
-from tests.timeouts import until
 
 
 @ONE_RELEASE
 def test_tasks_are_grouped_and_found(rabbit: RabbitCluster, cluster: Cluster) -> None:
     dead_letter_tasks(rabbit.ports[0], "celery-tasks", "celery-tasks.dead")
     key, dead_letters = ("/", "celery-tasks.dead"), cluster.dead_letters()
-    groups = until(lambda: dead_letters.groups(key).groups, "the dead letters are grouped")
-    assert [(group.task, group.count) for group in groups] == [("shop.v2.charge", 3), ("shop.mail", 1)]
+    summary = dead_letters.groups(key)
+    counts = [(group.task, group.count) for group in summary.groups]
+    assert counts == [("shop.v2.charge", 3), ("shop.mail", 1)], summary
     selector = MessageSelector(END_POSITION, search="task=shop.v2.* retries=2")
     (message,) = dead_letters.page(key, selector, 0, 10, 1024).messages
     task = parse_task(message["headers"], message["payload"])

@@ -123,6 +123,8 @@ def test_delivery_limit(place: ClientPlacement) -> None:
         counts.append(received.get("h.x-delivery-count"))
         if attempt == 1:
             place.fail_over(queue)
+            # A requeue during a leader change is not counted, so wait for a reply from the new leader.
+            assert channel.count(queue) == 0
         channel("nack", delivery=received["delivery"], requeue=True)
     assert counts == [None, "1", "2"]
     message = next_dead_letter(place, dlq)

@@ -34,8 +34,6 @@ _key = Struct(">I16sQQQ")
 _count = Struct(">I")
 
 MESSAGE_PREFIX = _message.size
-pack_prefix = _message.pack
-"""Like ``message_prefix``, but takes the lengths of the route and the header."""
 MAX_DELIVERY_LIMIT = 2**31 - 1
 """The highest delivery limit that an entry can encode."""
 MESSAGE_OVERHEAD_BYTES = 64

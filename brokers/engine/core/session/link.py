@@ -262,9 +262,9 @@ class QueueLink:
 
     def add(self, sink: ConfirmSink | None, tag: int, route: bytes, header: bytes, body: bytes) -> None:
         """Add a message to the current batch. ``sink`` gets a confirm for ``tag`` after the commit."""
-        route_size, header_size, body_size = len(route), len(header), len(body)
-        self._parts += (entries.pack_prefix(route_size, header_size), route, header, body)
-        self._size += entries.MESSAGE_PREFIX + route_size + header_size + body_size
+        header_size, body_size = len(header), len(body)
+        self._parts += (entries.message_prefix(route, header), route, header, body)
+        self._size += entries.MESSAGE_PREFIX + len(route) + header_size + body_size
         self._body_bytes += body_size
         if header_size > FLAGS_OFFSET:
             self._flags |= header[FLAGS_OFFSET]

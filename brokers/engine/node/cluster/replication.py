@@ -291,17 +291,16 @@ class Replication:
         for group in list(self._deferred):
             self._queue_for_apply(group, *self._deferred.pop(group))
 
-    def turn(self, peers: Peers, state_machines: StateMachines, deadline: float) -> bool:
+    def turn(self, peers: Peers, state_machines: StateMachines, deadline: float) -> None:
         """Perform the pending Raft work: append to the log, send messages and apply entries.
-
-        Return whether there was any.
 
         Committed entries are applied until ``deadline`` (``time.monotonic``) and the rest in the next call,
         because thousands of groups may have entries after an election.
         """
         ready = self.multi.take_ready()
         if ready is None:
-            return self._apply(state_machines, deadline)
+            self._apply(state_machines, deadline)
+            return
         if ready.records:
             self._token = ready.token
             self.log.append(ready.records, ready.token, defer_write=True)
@@ -332,7 +331,6 @@ class Replication:
             if group == METADATA_GROUP:
                 self.is_incomplete = False
             _log.info("this node's replica of Raft group %d is repaired and votes again", group)
-        return True
 
     @property
     def has_work(self) -> bool:
@@ -348,16 +346,13 @@ class Replication:
     def _queue_for_apply(self, group: int, low: int, high: int) -> None:
         self._unapplied[group] = (self._unapplied.get(group, (low, 0))[0], high)
 
-    def _apply(self, state_machines: StateMachines, deadline: float) -> bool:
-        """Apply committed entries, the metadata first. Return whether there were any."""
+    def _apply(self, state_machines: StateMachines, deadline: float) -> None:
+        """Apply committed entries, the metadata first."""
         unapplied = self._unapplied
-        if not unapplied:
-            return False
         if METADATA_GROUP in unapplied:
             self._apply_group(METADATA_GROUP, state_machines, inf)
         while unapplied and time.monotonic() < deadline:
             self._apply_group(next(iter(unapplied)), state_machines, deadline)
-        return True
 
     def _apply_group(self, group: int, state_machines: StateMachines, deadline: float) -> None:
         low, high = self._unapplied.pop(group)

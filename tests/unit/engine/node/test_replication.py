@@ -69,10 +69,11 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
             tick=lambda now: None,
             remove_group=lambda group: None,
             take_ready=lambda: ready.pop() if ready else None,
+            has_work=False,
         ),
     )
     peers, machines = cast(Peers, None), cast(StateMachines, None)
     replication.turn(peers, machines, 0.0)  # the deadline leaves no time to apply entries
     replication.remove_group(7)
     replication.tick(0.0)
-    assert not replication.turn(peers, machines, float("inf"))
+    assert not replication.has_work
