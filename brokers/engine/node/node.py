@@ -732,7 +732,7 @@ class Node:
             self.startup.bootstrap()
             if now - last_slow_tick_at >= 0.5:
                 last_slow_tick_at = now
-                self.sockets.tick()
+                self.sockets.schedule_checks()
                 self.clock.check(self.peers.links, not self.metadata.state.by_group)
                 self.disks.record_sample(self.local.me.id, self.replication.log.stalled_for(now))
                 self.alarms.check()
@@ -740,6 +740,7 @@ class Node:
                 self.ack_timeouts.check(now)
                 self.compaction.check(now)
                 self.memberships.check()
+            self.sockets.tick()
             scheduler.wake()
 
     def _turn(self) -> None:

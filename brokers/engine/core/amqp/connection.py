@@ -403,13 +403,14 @@ class Connection:
     # Input.
 
     def _process(self) -> None:
-        if self.broker.slice.is_overrun:
-            # A single frame can be expensive, and any number of sockets can be readable in one event loop
-            # iteration.
+        time_slice = self.broker.slice
+        # A single frame can be expensive, and any number of sockets can be readable in one event loop iteration.
+        # Publishes yield first: a consumer gets one prefetch window per iteration, and would otherwise fall behind.
+        if time_slice.is_over and (time_slice.is_overrun or PUBLISH in self._read_buffer):
             self._wait_for_slice()
             return
         self.close_if_pending()
-        self._input_started_at = self.broker.slice.clock()
+        self._input_started_at = time_slice.clock()
         buf = self._read_buffer.take()
         if self.state is _HEADER:
             buf = self._protocol_header(buf)

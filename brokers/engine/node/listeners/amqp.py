@@ -62,6 +62,8 @@ MAX_CONNECTIONS = 20_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
 """High enough for the clients behind one NAT or proxy to reconnect all at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
+MAX_CHECKS_PER_TICK = 500
+"""Maximum number of connections whose heartbeats and timeouts are checked in one tick of the node."""
 
 _log = logging.getLogger(__name__)
 
@@ -347,6 +349,7 @@ class ClientSockets:
         self.by_connection: dict[Connection, AmqpSocket] = {}
         self.dirty: set[AmqpSocket] = set()
         self._wake = scheduler.wake
+        self._unchecked: list[AmqpSocket] = []
 
     def add(self, client: AmqpSocket) -> None:
         self.by_connection[client.connection] = client
@@ -366,11 +369,18 @@ class ClientSockets:
         for client in sockets:
             client.flush()
 
+    def schedule_checks(self) -> None:
+        """Start a round of heartbeat and timeout checks, unless the previous round is still in progress."""
+        if not self._unchecked:
+            self._unchecked = list(self.by_connection.values())
+
     def tick(self) -> None:
-        """Check the heartbeats and timeouts of all connections."""
-        for client in self.by_connection.values():
-            client.tick()
-            self.dirty.add(client)
+        """Check the heartbeats and timeouts of the next ``MAX_CHECKS_PER_TICK`` connections of the round."""
+        for client in self._unchecked[-MAX_CHECKS_PER_TICK:]:
+            if client.connection in self.by_connection:
+                client.tick()
+                self.dirty.add(client)
+        del self._unchecked[-MAX_CHECKS_PER_TICK:]
 
     def is_congested(self, consumer: Consumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full."""

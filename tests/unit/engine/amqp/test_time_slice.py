@@ -145,3 +145,16 @@ def test_rejected_publishes_use_up_the_slice(monkeypatch: pytest.MonkeyPatch) ->
     for number in (1, 2, 3):
         assert [(channel, type(method)) for channel, method in client.methods()] == [(number, m.ChannelClose)]
         client.broker.slice.run_deferred()
+
+
+def test_publishers_wait_for_the_next_slice_while_other_input_proceeds() -> None:
+    broker = RecordingBroker()
+    consumer, *publishers = (open_client(broker=broker) for _ in range(4))
+    broker.cost = TIME_SLICE_S
+    for client in publishers:
+        client.receive(publish(1))
+    assert len(published(consumer)) == 1
+    assert consumer.exchange(m.BasicQos(prefetch_count=1)) == [m.BasicQosOk()]
+    for done in (2, 3):
+        broker.slice.run_deferred()
+        assert len(published(consumer)) == done
