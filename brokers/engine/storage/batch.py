@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.core.raft.records import Entry, HardState, Snapshot
 from brokers.engine.storage import format as fmt

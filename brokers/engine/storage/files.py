@@ -10,7 +10,8 @@ import os
 import secrets
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk

@@ -44,7 +44,8 @@ import struct
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.storage.errors import UnsupportedFormat
 

@@ -16,7 +16,8 @@ import os
 from pathlib import Path
 from struct import Struct
 from typing import Final
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.storage.disk import Disk
 from brokers.engine.storage.files import write_file

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.core.raft.records import Entry, Snapshot
 from brokers.engine.storage import format as fmt

@@ -21,7 +21,8 @@ import mmap
 import re
 from pathlib import Path
 from typing import NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.losses import Damage, Losses, supersede_losses

@@ -24,7 +24,8 @@ import struct
 import sys
 from array import array
 from pathlib import Path
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.storage.table import GroupSummary, SegmentTable, SnapshotLocation
 

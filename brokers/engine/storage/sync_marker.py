@@ -14,7 +14,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from struct import Struct
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from brokers.engine.storage.disk import DISK_FULL_ERRNOS
 
