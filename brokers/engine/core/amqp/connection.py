@@ -410,6 +410,7 @@ class Connection:
             self._wait_for_slice()
             return
         self.close_if_pending()
+        time_slice.served.add(self)
         self._input_started_at = time_slice.clock()
         buf = self._read_buffer.take()
         if self.state is _HEADER:

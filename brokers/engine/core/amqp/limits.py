@@ -15,6 +15,11 @@ if TYPE_CHECKING:
 TIME_SLICE_S = 0.01
 OVERRUN_S = 0.04
 """Seconds past the end of a time slice after which no more client work starts in this event loop iteration."""
+MAX_CONNECTIONS_PER_SLICE = 128
+"""A time slice also ends after the input of this many connections.
+
+Most of them get a reply later in the iteration, which costs more than their input and is not part of the slice.
+"""
 
 
 class TimeSlice:
@@ -29,6 +34,8 @@ class TimeSlice:
         self._end: float | None = None
         self._lanes: OrderedDict[Hashable, deque[Callable[[], None]]] = OrderedDict()
         self.deferred_count = 0
+        self.served: set[Connection] = set()
+        """The connections whose input was processed in this time slice."""
 
     @property
     def end(self) -> float:
@@ -42,7 +49,7 @@ class TimeSlice:
 
     @property
     def is_over(self) -> bool:
-        return self.clock() >= self.end
+        return self.clock() >= self.end or len(self.served) >= MAX_CONNECTIONS_PER_SLICE
 
     @property
     def is_overrun(self) -> bool:
@@ -69,7 +76,9 @@ class TimeSlice:
 
     def run_deferred(self) -> bool:
         """Start a new time slice and run deferred callbacks until it ends. Return whether any are still waiting."""
-        self._end = None
+        self._restart()
+        if not self._lanes:
+            return False
         for _ in range(self.deferred_count):
             lane, waiting = self._lanes.popitem(last=False)
             callback = waiting.popleft()
@@ -79,8 +88,12 @@ class TimeSlice:
             callback()
             if self.is_over:
                 break
-        self._end = None
+        self._restart()
         return bool(self._lanes)
+
+    def _restart(self) -> None:
+        self._end = None
+        self.served.clear()
 
 
 class PublishGate:

@@ -10,7 +10,7 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.limits import OVERRUN_S, TIME_SLICE_S, TimeSlice
+from brokers.engine.core.amqp.limits import MAX_CONNECTIONS_PER_SLICE, OVERRUN_S, TIME_SLICE_S, TimeSlice
 from tests.unit.engine.amqp.recording import Client, RecordingBroker, open_client, publish
 
 BODIES = [b"1", b"2", b"3"]
@@ -158,3 +158,14 @@ def test_publishers_wait_for_the_next_slice_while_other_input_proceeds() -> None
     for done in (2, 3):
         broker.slice.run_deferred()
         assert len(published(consumer)) == done
+
+
+def test_cheap_publishes_of_many_connections_are_spread_over_turns() -> None:
+    broker = RecordingBroker()
+    publishers = [open_client(broker=broker) for _ in range(2 * MAX_CONNECTIONS_PER_SLICE + 1)]
+    broker.slice.run_deferred()
+    for client in publishers:
+        client.receive(publish(1))
+    for done in (MAX_CONNECTIONS_PER_SLICE, 2 * MAX_CONNECTIONS_PER_SLICE, len(publishers)):
+        assert len(published(publishers[0])) == done
+        broker.slice.run_deferred()
