@@ -46,6 +46,8 @@ class Case:
     starter: Starter = on_loopback
     needs_new_cluster: bool = False
     """Run on a cluster that was never suspended, because a pause changes both brokers' failure detection."""
+    is_sequential: bool = False
+    """True if one client waits for each reply, so that the rate shows its latency and not the cluster's capacity."""
     max_runs: int | None = None
     phases: int = 1
     """The number of timed measurements in one run, for the estimate of the remaining time."""
@@ -68,6 +70,7 @@ TABLE: Final = (
         _throughput(_AWAITED),
         targets=[Target(2.5)],
         subjects=(MQCONSOLE, RABBITMQ, CLASSIC),
+        is_sequential=True,
     ),
     Case(
         "50-clients",
@@ -90,7 +93,13 @@ TABLE: Final = (
         targets=[Target(3)],
         setup_s=1,
     ),
-    Case("exclusive", "Declare and delete an exclusive queue", measure_queue_churn, targets=[Target(3)]),
+    Case(
+        "exclusive",
+        "Declare and delete an exclusive queue",
+        measure_queue_churn,
+        targets=[Target(3)],
+        is_sequential=True,
+    ),
     Case(
         "64-kib",
         "64 KiB messages",

@@ -188,7 +188,7 @@ def _capacity(results: Results) -> str:
     rows = [
         [case.title, _with_unit(rate, "rate"), _with_unit(float(f"{rate * HEADROOM:.2g}"), "rate")]
         for case, result in _measured(TABLE, results)
-        if case.metric == "rate" and (rate := result.median(MQCONSOLE, "rate"))
+        if case.metric == "rate" and not case.is_sequential and (rate := result.median(MQCONSOLE, "rate"))
     ]
     return _table(["Workload", "Measured max", "Plan to move at a sustained"], rows) if rows else ""
 
