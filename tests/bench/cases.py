@@ -88,7 +88,7 @@ TABLE: Final = (
     ),
     Case(
         "fanout",
-        "Fan-out to 20 queues, each confirm awaited",
+        "Publishes that fan out to 20 queues, each confirm awaited",
         _throughput(replace(_AWAITED, queues=20, consumers=20, is_fanout=True)),
         targets=[Target(3)],
         setup_s=1,
@@ -113,7 +113,7 @@ TABLE: Final = (
     ),
     Case(
         "machines",
-        f"The same on three machines, {ROUND_TRIP_MS} ms round trip",
+        f"The same on three simulated machines, {ROUND_TRIP_MS} ms round trip",
         _latency,
         "confirm_p50_ms",
         [Target(0.8, is_max=True)],

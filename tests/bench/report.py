@@ -10,7 +10,7 @@ from typing import Final
 
 from tests.bench import plots
 from tests.bench.cases import FEATURES, SWEEPS, TABLE, Case, Sweep, Target
-from tests.bench.results import CLASSIC, DISK, LABELS, MQCONSOLE, RABBITMQ, Result, Results
+from tests.bench.results import CLASSIC, DISK, LABELS, MQCONSOLE, RABBITMQ, SETUP_TIMED_OUT, Result, Results
 
 PAGE_FILE: Final = "performance.md"
 NO_RESULTS: Final = "No results are stored. Run `make bench`."
@@ -31,15 +31,15 @@ def _with_unit(value: float, metric: str) -> str:
 
 
 def _cell(result: Result, subject: str, metric: str) -> str:
-    if result.error(subject):
-        return "failed"
+    if error := result.error(subject):
+        return "not measured" if SETUP_TIMED_OUT in error else "failed"
     median = result.median(subject, metric)
     return "" if median is None else _with_unit(median, metric)
 
 
 def _ratio(result: Result, metric: str, reference: str = RABBITMQ) -> str:
     ratio = result.ratio(metric, reference)
-    return "" if ratio is None else f"{ratio:.2f}"
+    return "" if ratio is None else f"{ratio:#.3g}"
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -161,7 +161,7 @@ def _sweep(sweep: Sweep, results: Results) -> str:
 
     def latency(result: Result, subject: str) -> str:
         cells = [_cell(result, subject, metric) for metric, _, _ in plots.LATENCIES]
-        return "failed" if result.error(subject) else " / ".join(filter(None, cells))
+        return cells[0] if result.error(subject) else " / ".join(filter(None, cells))
 
     rows = [
         [

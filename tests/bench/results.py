@@ -21,6 +21,8 @@ LABELS: Final = {
 }
 
 RESULTS_FILE: Final = "benchmarks.json"
+SETUP_TIMED_OUT: Final = "within the time limit of"
+"""Part of the error of a run whose setup took too long, which is not a failure of the broker."""
 
 Metrics = dict[str, float]
 """Values by name. A name ends with its unit, except for ``rate``, which is per second."""

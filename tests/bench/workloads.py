@@ -19,7 +19,7 @@ from brokers.engine.core.amqp.table import encode_table
 from tests.bench.deployments import Deployment
 from tests.bench.load import NS_PER_S, PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import RawClient, long, method, short
-from tests.bench.results import Metrics, percentile
+from tests.bench.results import SETUP_TIMED_OUT, Metrics, percentile
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ class Trial:
         """Raise ``MeasurementError`` with the progress so far if the setup has exceeded its time limit."""
         if done < total and self.setup_remaining_s <= 0:
             raise MeasurementError(
-                f"{done:,} of {total:,} {description} within the time limit of {self.limits.setup_s:g} s"
+                f"{done:,} of {total:,} {description} {SETUP_TIMED_OUT} {self.limits.setup_s:g} s"
             )
 
     def declare(self, queues: Sequence[str], arguments: Mapping[str, object], first: int = 0) -> None:

@@ -115,7 +115,9 @@ def test_sweep_shows_losses_and_failures_and_renders_reproducibly(tmp_path: Path
         "queues/1": Result(runs={MQCONSOLE: point(300, 1), RABBITMQ: point(100, 2)}),
         "queues/10": Result(runs={MQCONSOLE: point(50, 3), RABBITMQ: point(100, 2)}),
         "queues/100": Result(runs={MQCONSOLE: point(40, 3), RABBITMQ: [FAILED]}),
-        "backlog/1000": Result(runs={MQCONSOLE: [FAILED], RABBITMQ: [FAILED]}),
+        "backlog/1000": Result(
+            runs={MQCONSOLE: [FAILED], RABBITMQ: [Run(error=f"9 stored {results.SETUP_TIMED_OUT} 1 s")]}
+        ),
     }
     paths = [tmp_path / "performance.md", tmp_path / "img" / "bench-queues.svg"]
 
@@ -125,7 +127,8 @@ def test_sweep_shows_losses_and_failures_and_renders_reproducibly(tmp_path: Path
 
     assert "| Queues | 10 | 10 | 10 | none |" in page
     assert f"- At 100, RabbitMQ: `{FAILED.error}`" in page
-    assert "RabbitMQ failed or timed out" in plot
+    assert "| 1,000 | failed | not measured |" in page
+    assert "RabbitMQ has no result" in plot
     assert [path.read_text() for path in paths] == [page, plot]
 
 
