@@ -47,7 +47,7 @@ class Case:
     needs_new_cluster: bool = False
     """Run on a cluster that was never suspended, because a pause changes both brokers' failure detection."""
     is_sequential: bool = False
-    """True if one client waits for each reply, so that the rate shows its latency and not the cluster's capacity."""
+    """True if one client waits for each reply, so the rate shows its latency, not the cluster's capacity."""
     max_runs: int | None = None
     phases: int = 1
     """The number of timed measurements in one run, for the estimate of the remaining time."""

@@ -84,6 +84,8 @@ class ReadBuffer:
 __all__ = ["Connection", "ConnectionSettings", "ConnectionState", "Counts"]
 
 _NO_LIMIT = 2**32
+_ACK = b"\x00\x3c\x00\x50"
+"""The class and method IDs of ``basic.ack``."""
 _HEADER, _RUNNING, _CLOSED = ConnectionState.HEADER, ConnectionState.RUNNING, ConnectionState.CLOSED
 
 
@@ -239,6 +241,11 @@ class Connection:
         """True if the socket's owner should stop reading from the socket for now."""
         is_throttled = self.is_throttled and self.state is ConnectionState.RUNNING
         return self.is_stalled or is_throttled or self._backlog_bytes > self.settings.max_waiting
+
+    @property
+    def has_waiting_input(self) -> bool:
+        """True if a running connection has received input that it will process after a stall."""
+        return self.is_stalled and self.state is _RUNNING and bool(self._read_buffer)
 
     def receive(self, data: bytes, now: float) -> None:
         """Process bytes from the socket. Invalid client input never raises an exception."""
@@ -405,8 +412,7 @@ class Connection:
     def _process(self) -> None:
         time_slice = self.broker.slice
         # A single frame can be expensive, and any number of sockets can be readable in one event loop iteration.
-        # Publishes yield first: a consumer gets one prefetch window per iteration, and would otherwise fall behind.
-        if time_slice.is_over and (time_slice.is_overrun or PUBLISH in self._read_buffer):
+        if time_slice.is_over and (time_slice.is_overrun or self._yields_to_consumers):
             self._wait_for_slice()
             return
         self.close_if_pending()
@@ -426,6 +432,14 @@ class Connection:
             return
         if consumed < len(buf) and not self.is_closed:
             self._read_buffer.put_back(buf[consumed:], needed)
+
+    @property
+    def _yields_to_consumers(self) -> bool:
+        """True if the input seems to have publishes but no ack.
+
+        A consumer gets at most one prefetch window per iteration, so it falls behind unless publishers yield.
+        """
+        return PUBLISH in self._read_buffer and _ACK not in self._read_buffer
 
     def _protocol_header(self, buf: bytes) -> bytes:
         """Validate the protocol header and return the bytes after it, or nothing if it is incomplete or invalid."""

@@ -63,7 +63,9 @@ MAX_HANDSHAKES_PER_ADDRESS = 4096
 """High enough for the clients behind one NAT or proxy to reconnect all at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
 MAX_CHECKS_PER_TICK = 500
-"""Maximum number of connections whose heartbeats and timeouts are checked in one tick of the node."""
+"""Maximum number of connections of one round whose heartbeats and timeouts are checked in a tick of the node."""
+SHORT_HEARTBEAT_S = 10
+"""Connections with a shorter heartbeat have their own round, because one over all connections can take seconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -102,6 +104,7 @@ class AmqpSocket(asyncio.Protocol):
         self._backlog_bytes = 0
         self._linger_timer: asyncio.TimerHandle | None = None
         self._has_sent_eof = False
+        self._is_released = False
         self.id = ""
         self.connected_at = clock.now() / 1000
 
@@ -141,12 +144,20 @@ class AmqpSocket(asyncio.Protocol):
         return None if session is None else (session.version(), session.cipher()[0])
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._admission.release()
         self._transport = None
         if self._linger_timer is not None:
             self._linger_timer.cancel()
-        # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
         self.connection.suspend_deliveries()
+        self._release_when_drained()
+
+    def _release_when_drained(self) -> None:
+        # With TLS, the EOF can arrive in the same read as the last publishes, so pausing does not hold it back.
+        # If an alarm blocks those publishes, ``tick`` ends the wait.
+        if self._is_released or self.connection.has_waiting_input:
+            return
+        self._is_released = True
+        self._admission.release()
+        # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
         self._broker.slice.run(self._release)
 
     def _release(self) -> None:
@@ -230,6 +241,7 @@ class AmqpSocket(asyncio.Protocol):
         """Write the connection's output, and pause or resume reading as it requires."""
         connection, transport = self.connection, self._transport
         if transport is None:
+            self._release_when_drained()
             return
         # The limits of users and virtual hosts count a connection only from open-ok until it begins to close.
         # At all other times it counts against the port's limit on unauthenticated connections.
@@ -349,7 +361,8 @@ class ClientSockets:
         self.by_connection: dict[Connection, AmqpSocket] = {}
         self.dirty: set[AmqpSocket] = set()
         self._wake = scheduler.wake
-        self._unchecked: list[AmqpSocket] = []
+        self._unchecked: dict[bool, list[AmqpSocket]] = {True: [], False: []}
+        """The rest of each round of checks, by whether its connections have a short heartbeat."""
 
     def add(self, client: AmqpSocket) -> None:
         self.by_connection[client.connection] = client
@@ -370,17 +383,23 @@ class ClientSockets:
             client.flush()
 
     def schedule_checks(self) -> None:
-        """Start a round of heartbeat and timeout checks, unless the previous round is still in progress."""
-        if not self._unchecked:
-            self._unchecked = list(self.by_connection.values())
+        """Start the rounds of heartbeat and timeout checks that are not in progress."""
+        for is_short, unchecked in self._unchecked.items():
+            if not unchecked:
+                unchecked.extend(
+                    client
+                    for connection, client in self.by_connection.items()
+                    if (0 < connection.heartbeat < SHORT_HEARTBEAT_S) == is_short
+                )
 
     def tick(self) -> None:
-        """Check the heartbeats and timeouts of the next ``MAX_CHECKS_PER_TICK`` connections of the round."""
-        for client in self._unchecked[-MAX_CHECKS_PER_TICK:]:
-            if client.connection in self.by_connection:
-                client.tick()
-                self.dirty.add(client)
-        del self._unchecked[-MAX_CHECKS_PER_TICK:]
+        """Check the heartbeats and timeouts of the next ``MAX_CHECKS_PER_TICK`` connections of each round."""
+        for unchecked in self._unchecked.values():
+            for _ in range(min(len(unchecked), MAX_CHECKS_PER_TICK)):
+                client = unchecked.pop()
+                if client.connection in self.by_connection:
+                    client.tick()
+                    self.dirty.add(client)
 
     def is_congested(self, consumer: Consumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full."""

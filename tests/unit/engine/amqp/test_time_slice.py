@@ -169,3 +169,12 @@ def test_cheap_publishes_of_many_connections_are_spread_over_turns() -> None:
     for done in (MAX_CONNECTIONS_PER_SLICE, 2 * MAX_CONNECTIONS_PER_SLICE, len(publishers)):
         assert len(published(publishers[0])) == done
         broker.slice.run_deferred()
+
+
+def test_input_with_an_ack_does_not_yield_like_a_publisher() -> None:
+    broker = RecordingBroker()
+    worker, publisher = open_client(broker=broker), open_client(broker=broker)
+    broker.cost = TIME_SLICE_S
+    publisher.receive(publish(1))
+    worker.receive(publish(1) + method_frame(1, m.BasicAck(1)))
+    assert len(published(worker)) == 2

@@ -421,3 +421,51 @@ def test_heartbeat_checks_are_spread_over_ticks(run: Run, monkeypatch: pytest.Mo
         assert sorted(checked, key=id) == sorted(clients, key=id)
 
     run(scenario)
+
+
+def test_short_heartbeats_do_not_wait_for_a_long_round(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        sockets, checked = broker.node.sockets, list[amqp.AmqpSocket]()
+        short, *_ = [Client(broker.node).socket for _ in range(5)]
+        short.connection.heartbeat = 1
+        monkeypatch.setattr(amqp, "MAX_CHECKS_PER_TICK", 1)
+        monkeypatch.setattr(amqp.AmqpSocket, "tick", lambda client: checked.append(client))
+        for _ in range(2):
+            sockets.schedule_checks()
+            sockets.tick()
+        assert checked.count(short) == 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("delay", ["time slice", "flow control"])
+def test_waiting_publishes_are_stored_although_the_client_disconnects(
+    run: Run, monkeypatch: pytest.MonkeyPatch, delay: str
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("q", durable=True))
+        with monkeypatch.context() as patch:
+            if delay == "time slice":
+                overrun(patch)
+            else:
+                broker.node.broker.flow.hold("")
+            client.send(publish(1), publish(1))
+            assert client.socket.connection.has_waiting_input
+            client.socket.connection_lost(None)
+        await until(lambda: not broker.node.sockets.by_connection and broker.messages("q") == 2)
+
+    run(scenario)
+
+
+def test_a_lost_connection_does_not_wait_for_an_alarm(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        monkeypatch.setattr(broker.node.alarms, "_blocked_reason", lambda: "low on memory")
+        broker.node.alarms.tick()
+        client.send(publish(1))
+        assert client.socket.connection.has_waiting_input
+        client.socket.connection_lost(None)
+        await until(lambda: not broker.node.sockets.by_connection)
+
+    run(scenario)
