@@ -38,6 +38,8 @@ def test_webhook_can_be_added_tested_and_notified(console: Console, page: Page) 
         page.get_by_label("Severity").select_option("critical")
         page.get_by_label("Labels").fill("team=pay*")
         page.get_by_role("button", name="Save").click()
+        # Both pages have these fields, so wait until the form has been replaced.
+        expect(page.get_by_role("button", name="Test routes")).to_be_visible()
         page.get_by_label("Severity").select_option("critical")
         page.get_by_label("Labels").fill("team=payments")
         page.get_by_role("button", name="Test routes").click()

@@ -36,12 +36,18 @@ def _extend_timeouts() -> Iterator[None]:
     """Extend the console's timeouts: RabbitMQ may be slow here, and a timeout would prove nothing."""
     with pytest.MonkeyPatch.context() as patched:
         for limit in (
-            "management.REQUEST_TIMEOUT_S",
-            "connection_test.REQUEST_TIMEOUT_S",
-            "commands.COMMAND_TIMEOUT_S",
+            "adapters.rabbitmq.management.REQUEST_TIMEOUT_S",
+            "adapters.rabbitmq.connection_test.REQUEST_TIMEOUT_S",
+            "adapters.rabbitmq.commands.COMMAND_TIMEOUT_S",
+            "drills.stages.RECOVERY_TIMEOUT_S",
+            # A plan that has not inspected all messages in time asks the user to accept a risk.
+            "moves.inspection.PLAN_TIMEOUT_S",
+            "adapters.embedded.retained.INSPECTION_TIMEOUT_S",
+            "adapters.rabbitmq.retained.INSPECTION_TIMEOUT_S",
+            "backups.operations.restore_alterations.INSPECTION_TIMEOUT_S",
+            "dead_letters.operations.INSPECTION_TIMEOUT_S",
         ):
-            patched.setattr(f"brokers.adapters.rabbitmq.{limit}", WAIT_TIMEOUT_S)
-        patched.setattr("brokers.drills.stages.RECOVERY_TIMEOUT_S", WAIT_TIMEOUT_S)
+            patched.setattr(f"brokers.{limit}", WAIT_TIMEOUT_S)
         yield
 
 
