@@ -104,7 +104,7 @@ class AmqpSocket(asyncio.Protocol):
         self._backlog_bytes = 0
         self._linger_timer: asyncio.TimerHandle | None = None
         self._has_sent_eof = False
-        self._is_released = False
+        self._is_release_scheduled = False
         self.id = ""
         self.connected_at = clock.now() / 1000
 
@@ -153,9 +153,9 @@ class AmqpSocket(asyncio.Protocol):
     def _release_when_drained(self) -> None:
         # With TLS, the EOF can arrive in the same read as the last publishes, so pausing does not hold it back.
         # If an alarm blocks those publishes, ``tick`` ends the wait.
-        if self._is_released or self.connection.has_waiting_input:
+        if self._is_release_scheduled or self.connection.has_waiting_input:
             return
-        self._is_released = True
+        self._is_release_scheduled = True
         self._admission.release()
         # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
         self._broker.slice.run(self._release)

@@ -77,3 +77,4 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
     replication.remove_group(7)
     replication.tick(0.0)
     assert not replication.has_work
+    replication.turn(peers, machines, float("inf"))  # Fails if it applies an entry: ``machines`` is None.
