@@ -6,13 +6,14 @@
   const FLEXIBLE = ".name, .wrap"; // Content that is truncated or wrapped when its column is too narrow.
   const PLACEHOLDERS = new Set(["", "–"]);
   const MAX_SHORT_TEXT_LENGTH = 10;
+  const RIGID_DEMAND = 1; // For content that is never truncated or wrapped, such as a number.
   const layouts = new WeakMap(); // table -> { demands, containerWidth }
 
-  // Return 0 for an empty cell. Otherwise return a number that grows with the length of flexible content.
+  // Return 0 for an empty cell, the text length for flexible content, and RIGID_DEMAND for any other content.
   function widthDemand(cell) {
     const text = cell.textContent.trim();
-    if (PLACEHOLDERS.has(text)) return cell.querySelector("svg, img, input, button") ? 1 : 0;
-    return cell.matches(FLEXIBLE) || cell.querySelector(FLEXIBLE) ? text.length : 1;
+    if (PLACEHOLDERS.has(text)) return cell.querySelector("svg, img, input, button") ? RIGID_DEMAND : 0;
+    return cell.matches(FLEXIBLE) || cell.querySelector(FLEXIBLE) ? text.length : RIGID_DEMAND;
   }
 
   // A pinned width is only a preference: a column still grows for a number that does not fit. Pinning the widths
@@ -55,7 +56,9 @@
 
     const containerWidth = table.parentElement.clientWidth;
     layouts.set(table, { demands, containerWidth });
-    if (containerWidth !== previous?.containerWidth || demands.some((demand, column) => demand !== earlierDemands[column])) unpinWidths(table, headings);
+    // Rigid content widens a pinned column when it has to, so only longer flexible content needs new widths.
+    const hasLongerText = demands.some((demand, column) => demand > Math.max(earlierDemands[column], RIGID_DEMAND));
+    if (containerWidth !== previous?.containerWidth || !earlierDemands.length || hasLongerText) unpinWidths(table, headings);
     if (containerWidth > 0) pinWidths(table, headings);
   }
 

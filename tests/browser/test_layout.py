@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+import pika
 import pytest
 from playwright.sync_api import Page, expect
 
@@ -92,10 +93,14 @@ def test_columns_keep_their_width_while_values_change(console: Console, page: Pa
     page.set_viewport_size({"width": 1920, "height": 900})
     sign_in(page, console, "viewer")
     page.goto(f"{console.url}/clusters/local/queues/?q=steady&columns=name.ready.oldest.size")
+    expect(page.locator("#queue-rows .name")).to_have_text("steady")
     widths = page.evaluate(COLUMN_WIDTHS_SCRIPT)
-    with Publisher(port, "steady"):
+    # One update fills the empty "Oldest" column and makes the size wider than its heading.
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port)) as connection:
+        connection.channel().basic_publish("", "steady", bytes(100 * 1024))
         expect(page.locator("#queue-rows")).to_contain_text("KiB")
-        assert page.evaluate(COLUMN_WIDTHS_SCRIPT) == pytest.approx(widths, abs=1)
+    expect(page.locator("#queue-rows")).not_to_contain_text("–")
+    assert page.evaluate(COLUMN_WIDTHS_SCRIPT) == pytest.approx(widths, abs=1)
 
 
 def test_long_dialogs_open_at_their_top(console: Console, page: Page) -> None:
