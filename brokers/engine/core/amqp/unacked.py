@@ -119,10 +119,10 @@ class AckTimeoutMonitor:
         tag = next(iter(channel.unacked), 0)
         if tag != self._tag:
             self._tag, self._since = tag, now
-            return None
         if not tag:
             return None
         consumer, _ = channel.unacked[tag]
+        # Also for a new delivery, because the caller schedules its next check by the shortest timeout.
         timeout_ms = get_timeout_ms(consumer)
         if timeout_ms is None or (now - self._since) * 1000 < timeout_ms:
             return None
