@@ -208,26 +208,35 @@ class Gate:
         if self.rate is not None:
             self._limiter.refund(count)
 
-    def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int) -> None:
+    @property
+    def ends_with_backlog(self) -> bool:
+        """True if a resume rate or an open circuit breaker ends when no message is left to deliver."""
+        return not self.paused and (self.record.resume_rate is not None or self.probes is not None)
+
+    def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int, blocked_count: int) -> None:
         """End the iteration.
 
         Args:
             has_backlog: True if messages are still ready.
             has_demand: True if a client wants a message.
             delayed_count: The number of messages that wait for a retry.
+            blocked_count: The number of ready messages if all of them wait for their message group, or else 0.
         """
         probes, is_paused = self.probes, bool(self.paused)
         is_flowing = not is_paused and probes is None
         self._limiter.record_demand(has_backlog=has_backlog and is_flowing, has_demand=has_demand)
         if is_paused:
             return
-        if has_backlog:
+        if has_backlog and not blocked_count:
             if has_demand and not self.allowance:
                 next_token_at = 0 if self.rate is None else self._limiter.next_token_at
                 self.due = min(self.due, max(next_token_at, 0 if probes is None else probes.next_at))
         elif probes is None:
             # Retries that are due together would flood the consumers, but a few must not prolong the limit.
-            if self.record.resume_rate is not None and delayed_count <= self.record.resume_rate:
+            if (
+                self.record.resume_rate is not None
+                and delayed_count + blocked_count <= self.record.resume_rate
+            ):
                 self._change(self.record.without_resume_rate())
         elif probes.is_consumer_healthy and not probes.in_flight:
             self.close_breaker(probes.poison)  # No message is left for further probes.

@@ -560,7 +560,10 @@ class QueueLeader:
         if is_gated and not awaits_requeues:
             has_demand = dispatcher.has_demand() or bool(requests.gets)
             self.gate.finish(
-                has_backlog=dispatcher.ready > 0, has_demand=has_demand, delayed_count=len(dispatcher.parked)
+                has_backlog=dispatcher.ready > 0,
+                has_demand=has_demand,
+                delayed_count=len(dispatcher.parked),
+                blocked_count=self._count_blocked(),
             )
         if self.readers:
             has_more |= self._deliveries.serve_readers()
@@ -568,6 +571,16 @@ class QueueLeader:
             commands.serve(now, deadline)
             has_more |= commands.process_purges()
         return has_more or bool(dispatcher.expired) or dispatcher.is_searching
+
+    def _count_blocked(self) -> int:
+        """Return the ``blocked_count`` for ``Gate.finish``, so that a stuck group does not prolong a limit."""
+        dispatcher, gate = self.dispatcher, self.gate
+        if dispatcher.groups is None or not gate.ends_with_backlog:
+            return 0
+        # A probe's group continues as soon as the probe is settled, and provides the next probe.
+        if gate.probes is not None and dispatcher.settling:
+            return 0
+        return dispatcher.ready if dispatcher.groups.next() is None and not dispatcher.may_have_more() else 0
 
     def _serve_consumers(self) -> tuple[bool, bool]:
         """Deliver to consumers. Return whether work remains, and whether all deliverable messages are delivered."""

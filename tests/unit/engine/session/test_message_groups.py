@@ -136,6 +136,36 @@ def test_a_blocked_group_cannot_exceed_the_max_length() -> None:
     assert queue.ready == 2
 
 
+@pytest.mark.parametrize(("blocked_count", "expected_rate"), [(10, None), (11, 10)])
+def test_a_stuck_group_prolongs_the_resume_rate_only_with_a_large_backlog(
+    blocked_count: int, expected_rate: int | None
+) -> None:
+    queue = GroupedQueue(delivery_paused=True)
+    queue.send(*"a" * (1 + blocked_count), "b", "c")
+    queue.leader.gate.resume(10, None)
+    queue.consume()
+    queue.wait(150)
+    assert queue.state.gate.resume_rate == 10
+    queue.wait(100)
+    assert (len(queue.delivered()), queue.state.gate.resume_rate) == (3, expected_rate)
+
+
+@pytest.mark.parametrize("probe_count", [1, 2, 3])
+def test_a_stuck_group_does_not_hold_the_breaker_open(probe_count: int) -> None:
+    queue = GroupedQueue(breaker_threshold=50, breaker_window=4, breaker_backoff="100")
+    queue.send(*"aabcde")
+    queue.consume()
+    assert queue.delivered() == [0, 2, 3, 4, 5]
+    queue.settle(REJECT, 2, 3, 4, 5)
+    queue.send(*"f" * probe_count)
+    queue.wait(100)
+    for position in range(6, 6 + probe_count):
+        assert queue.leader.gate.probes is not None
+        assert queue.delivered() == [position]
+        queue.settle(ACK, position)
+    assert queue.leader.gate.probes is None
+
+
 def test_an_open_breaker_probes_with_another_group() -> None:
     queue = GroupedQueue(breaker_threshold=50, breaker_window=4, breaker_backoff="100", breaker_probes=1)
     queue.send(*"aabbccdd")
