@@ -99,7 +99,7 @@ def test_columns_keep_their_width_while_values_change(console: Console, page: Pa
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port)) as connection:
         connection.channel().basic_publish("", "steady", bytes(100 * 1024))
         expect(page.locator("#queue-rows")).to_contain_text("KiB")
-    expect(page.locator("#queue-rows")).not_to_contain_text("–")
+    expect(page.locator("#queue-rows")).not_to_contain_text("\N{EN DASH}")
     assert page.evaluate(COLUMN_WIDTHS_SCRIPT) == pytest.approx(widths, abs=1)
 
 
