@@ -1,8 +1,8 @@
 """Decode Avro and Protobuf in a separate process that can be killed.
 
-A few bytes can expand to unbounded values, and schemas can be malicious. This process therefore has CPU and
-memory limits and no access to the console's secrets in its environment. It reads a JSON list of requests and
-writes one JSON line for each.
+A few bytes can expand to unbounded values, and schemas can be malicious. This process therefore has CPU,
+time and memory limits and no access to the console's secrets in its environment. It reads a JSON list of requests
+and writes one JSON line for each.
 
 A request has ``format`` ("avro" or "protobuf"), ``schema`` (base64 or null), ``message_type`` and ``body``
 (base64 or null). A response is ``{"text": formatted JSON}``, ``{"problem": error message}``, or ``{}`` if a
@@ -18,6 +18,7 @@ import base64
 import json
 import os
 import resource
+import signal
 import sys
 from collections.abc import Mapping
 from io import BytesIO
@@ -27,6 +28,8 @@ from typing import Any, Final
 from brokers.utils.bounded_json import MAX_CHARS, format_json
 
 REQUEST_CPU_LIMIT_S: Final = 1
+REQUEST_TIMEOUT_S: Final = 10.0
+"""The elapsed time for one body. A stalled process uses no CPU time, but delays the other bodies."""
 TOTAL_CPU_LIMIT_S: Final = 5.0
 """The CPU time for decoding all bodies together. Later requests get no response."""
 MEMORY_LIMIT_BYTES: Final = 512 << 20
@@ -49,6 +52,7 @@ def _handle_in_fork(request: Mapping[str, Any]) -> str:
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
+        signal.setitimer(signal.ITIMER_REAL, REQUEST_TIMEOUT_S)  # SIGALRM terminates the process.
         with open(writer, "w") as out:
             json.dump(_handle(request), out)
         os._exit(0)

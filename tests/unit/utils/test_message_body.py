@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gzip
 import json
+import subprocess
+import sys
 import zlib
 from collections.abc import Callable
 from io import BytesIO
@@ -15,8 +17,10 @@ import pytest
 import zstandard
 from google.protobuf import descriptor_pb2
 
+from brokers.supervisor.child import PROJECT_ROOT
 from brokers.utils.bounded_json import MAX_CHARS
 from brokers.utils.message_body import Body, DecodedBody, Schema, decode_bodies, validate_schema
+from tests.timeouts import WAIT_TIMEOUT_S
 
 ORDER = {"id": 7, "who": "Zoë"}
 TEXT = json.dumps(ORDER, ensure_ascii=False).encode()
@@ -149,6 +153,26 @@ def test_resource_exhaustion_does_not_affect_other_bodies() -> None:
     assert readings[0].text is None
     assert "time or memory limit was exceeded" in readings[0].problem
     assert json.loads(readings[1].text or "") == ORDER
+
+
+def test_decoder_that_waits_does_not_affect_other_bodies() -> None:
+    script = (
+        "import signal\n"
+        "from brokers.utils import schema_process\n"
+        "schema_process.REQUEST_TIMEOUT_S = 0.05\n"
+        "schema_process._DECODERS['avro'] = lambda request: signal.pause()\n"
+        "schema_process.main()"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", script],
+        input=json.dumps([{"format": "avro"}] * 2),
+        cwd=PROJECT_ROOT,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=True,
+    )
+    assert result.stdout.split() == ["{}", "{}"]
 
 
 def test_invalid_schema_is_rejected() -> None:
