@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
-import pika
 import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import Publisher, declare
+from tests.cluster.clients import channel_on
 
 MAX_LAYOUT_SHIFT: Final = 0.1
 """Cumulative layout shift that counts as good (web.dev/cls)."""
@@ -96,8 +96,8 @@ def test_columns_keep_their_width_while_values_change(console: Console, page: Pa
     expect(page.locator("#queue-rows .name")).to_have_text("steady")
     widths = page.evaluate(COLUMN_WIDTHS_SCRIPT)
     # One update fills the empty "Oldest" column and makes the size wider than its heading.
-    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port)) as connection:
-        connection.channel().basic_publish("", "steady", bytes(100 * 1024))
+    with channel_on(console.cluster, "node1") as channel:
+        channel.basic_publish("", "steady", bytes(100 * 1024))
         expect(page.locator("#queue-rows")).to_contain_text("KiB")
     expect(page.locator("#queue-rows")).not_to_contain_text("\N{EN DASH}")
     assert page.evaluate(COLUMN_WIDTHS_SCRIPT) == pytest.approx(widths, abs=1)
