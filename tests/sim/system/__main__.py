@@ -18,6 +18,8 @@ from tests.sim.system.history.checker import Property
 from tests.sim.system.loop import Loop
 from tests.sim.system.machine import install_simulation
 from tests.sim.system.network import Network
+from tests.sim.system.seeds import run_seeds
+from tests.sim.system.thresholds import set_thresholds
 
 ADDR_NO_RANDOMIZE = 0x0040000
 COMMAND = (sys.executable, "-m", "tests.sim.system")
@@ -33,24 +35,30 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=20, help="virtual seconds with faults")
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
     parser.add_argument("--bug", default="", help="plant a bug from bugs.py and stop when it is detected")
-    parser.add_argument("--workload", choices=("traffic", "gates", "groups", "history"), default="traffic")
-    history = parser.add_argument_group("options of the history workload (see docs/testing.md)")
-    history.add_argument("--nodes", type=int, choices=(3, 5), help="default: chosen by the seed")
+    parser.add_argument(
+        "--workload", choices=("traffic", "gates", "groups", "history", "recovery"), default="traffic"
+    )
+    parser.add_argument(
+        "--usual-thresholds", action="store_true", help="do not draw thresholds from the seed"
+    )
+    history = parser.add_argument_group("options of the history and recovery workloads (see docs/testing.md)")
+    history.add_argument("--nodes", type=int, choices=(1, 3, 5), help="default: chosen by the seed")
     history.add_argument("--scenario", help="the fault scenario; default: chosen by the seed")
     history.add_argument("--only", choices=list(Property), help="report only this property")
     history.add_argument("--jobs", type=int, default=1, help="number of seeds to run in parallel")
     history.add_argument("--print-history", action="store_true", help="print the complete history")
     options = parser.parse_args()
-    if options.workload == "history":
-        return check_histories(parser, options)
+    if options.workload in ("history", "recovery"):
+        return run_scenarios(parser, options)
     if options.seeds == 1:
-        return run_traffic_seed(options.seed, options.seconds, options.log, options.bug, options.workload)
+        return run_traffic_seed(options)
     started = time.monotonic()
     failed: list[int] = []
     for seed in range(options.seed, options.seed + options.seeds):
         if failed and options.bug:
             break
         common = ["--seconds", str(options.seconds), "--bug", options.bug, "--workload", options.workload]
+        common += ["--usual-thresholds"] * options.usual_thresholds
         if subprocess.call([*COMMAND, "--seed", str(seed), *common]):
             failed.append(seed)
     print(f"{options.seeds} seeds in {time.monotonic() - started:.0f} s; failed: {failed or 'none'}")
@@ -82,26 +90,46 @@ def find_disk_folder() -> Path | None:
     return TMPFS_DIR if TMPFS_DIR.is_dir() and shutil.disk_usage(TMPFS_DIR).free > 1 << 30 else None
 
 
-def check_histories(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
-    """Run the history workload and return the exit status."""
+def apply_thresholds(seed: int, options: argparse.Namespace) -> None:
+    thresholds = set_thresholds(None if options.usual_thresholds else seed)
+    logging.getLogger(__name__).info("thresholds: %s", thresholds)
+
+
+def run_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
+    """Run the history or recovery workload and return the exit status."""
     loop, network, rng = simulate_machine(options.seed, options.log, options.bug)
 
+    from tests.sim.system.history import runner as history
     from tests.sim.system.history.nemesis import SCENARIOS
-    from tests.sim.system.history.runner import Options, run_seeds
+    from tests.sim.system.recovery import runner as recovery
 
-    if options.scenario is not None:
-        if options.scenario not in SCENARIOS:
-            parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(SCENARIOS)}")
-        if options.nodes == 3 and SCENARIOS[options.scenario].needs_five_nodes:
-            parser.error(f"scenario {options.scenario!r} needs five nodes; leave out --nodes")
+    run_workload = recovery.run_seed
+    min_nodes = {str(name): min(counts) for name, counts in recovery.NODE_COUNTS.items()}
+    if options.workload == "history":
+        run_workload = history.run_seed
+        min_nodes = {name: 5 if scenario.needs_five_nodes else 3 for name, scenario in SCENARIOS.items()}
+    if options.scenario not in (None, *min_nodes):
+        parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(min_nodes)}")
+    required_nodes = min_nodes.get(options.scenario, min(min_nodes.values()))
+    if options.nodes is not None and options.nodes < required_nodes:
+        parser.error(
+            f"this run needs at least {required_nodes} nodes, not {options.nodes}; leave out --nodes"
+        )
+    settings = history.Options(options.nodes, options.scenario, options.only, options.print_history)
+
+    def run_seed(seed: int, home: Path) -> list[str]:
+        apply_thresholds(seed, options)
+        return run_workload(loop, network, rng, settings, seed, home)
+
     seeds = range(options.seed, options.seed + options.seeds)
-    settings = Options(options.nodes, options.scenario, options.only, options.jobs, options.print_history)
-    return run_seeds(seeds, loop, network, rng, find_disk_folder(), settings)
+    return run_seeds(seeds, run_seed, rng, find_disk_folder(), options.jobs)
 
 
-def run_traffic_seed(seed: int, seconds: float, log: bool, bug: str, workload: str) -> int:
+def run_traffic_seed(options: argparse.Namespace) -> int:
     """Simulate one run and return 0 if all guarantees held."""
-    loop, network, rng = simulate_machine(seed, log, bug)
+    seed, seconds, workload = options.seed, options.seconds, options.workload
+    loop, network, rng = simulate_machine(seed, options.log, options.bug)
+    apply_thresholds(seed, options)
 
     from tests.sim.system.gates import GateTraffic
     from tests.sim.system.groups import GroupTraffic

@@ -120,16 +120,10 @@ class FaultInjector:
 
     async def _power_cut(self, name: str) -> None:
         """Cut the power of one machine, or of all machines at once."""
-        from tests.power_loss import cut_power
-
         world = self._world
         names = self._names if self._rng.random() < 0.3 else [name]
         for name in names:
-            world.kill(name)
-            folder = world.config.data_dir(name)
-            trace = folder.with_name(f"{name}.trace")
-            if trace.exists():
-                cut_power(folder / "log", trace, self._rng)
+            world.cut_power(name)
         await asyncio.sleep(self._rng.choice([0.0, 1]))
         for name in names:
             world.start(name)

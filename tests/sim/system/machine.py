@@ -9,7 +9,6 @@ import random
 import secrets
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -88,10 +87,8 @@ def _statvfs(folder: object) -> SimpleNamespace:
 
 def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
     """Return the attributes to patch in the engine, by module."""
-    from brokers.engine.core.raft.types import Settings
     from brokers.engine.node.cluster.peers import PeerLink
     from brokers.engine.node.listeners.amqp import AmqpSocket
-    from brokers.engine.storage.catalog import LogSettings
     from tests.power_loss import TracingDisk
 
     class Disk(TracingDisk):
@@ -132,14 +129,6 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
 
     for cls in (AmqpSocket, PeerLink):
         _make_hash_deterministic(cls)
-    log_settings = partial(LogSettings, segment_bytes=256 << 10, cache_bytes=64 << 10)
-    raft_settings = partial(
-        Settings,
-        max_append_bytes=32 << 10,
-        max_inflight_bytes=256 << 10,
-        small_append_bytes=2 << 10,
-        chunk_bytes=4 << 10,
-    )
     return {
         **{f"storage.{name}": {"threading": threads} for name in ("catalog", "compact", "rewrite")},
         "storage.writer": {"threading": threads, "SimpleQueue": threads.SimpleQueue},
@@ -153,8 +142,6 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
         "node.cluster.replication": {
             "Disk": lambda: Disk(Path(f"{current_process().folder}.trace")),
             "random": SimpleNamespace(Random=lambda: random.Random(rng.getrandbits(64))),
-            "LogSettings": log_settings,
-            "Settings": raft_settings,
         },
         # Scaled down so that a message of 100,000 bytes counts as large.
         "core.peer_stream": {
@@ -171,17 +158,6 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
         "management.node_stats": {
             "resident_bytes": lambda: 50 << 20,
             "os": SimpleNamespace(listdir=lambda folder: [], getpid=os.getpid),
-        },
-        # Scaled down so that rare events occur within a minute.
-        "node.cluster.snapshots": {
-            "METADATA_SNAPSHOT_ENTRIES": 16,
-            "SNAPSHOT_DELAY_S": 3.0,
-            "RELOCATE_ABOVE_BYTES": 256 << 10,
-        },
-        "core.queue.retention": {
-            "MARK_INTERVAL_BYTES": 16 << 10,
-            "MARK_INTERVAL_MS": 1000,
-            "SAMPLE_INTERVAL_BYTES": 16 << 10,
         },
     }
 

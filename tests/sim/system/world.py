@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from brokers.engine.config import ClusterConfig
 from tests.sim.system.faults import FaultInjector
-from tests.sim.system.loop import Loop, Process, owner
+from tests.sim.system.loop import Loop, Process, T, owner
 from tests.sim.system.network import Network
 from tests.sim.system.traffic import Traffic, Violation
 
@@ -67,6 +67,7 @@ class World:
         self.network = network
         self.rng = rng
         self.seconds = seconds
+        self.wait_timeout_s = WAIT_TIMEOUT_S
         self.config = ClusterConfig.ensure(home, node_count, PORT)
         self.names = [node.name for node in self.config.nodes]
         self.processes: dict[str, Process] = {}
@@ -92,13 +93,13 @@ class World:
             self.fault_injector.fill_disks(self.names, 0)
         await self.traffic.drain()
         self.fault_injector.free_disks()
-        await self._compare_replicas()
+        await self.compare_replicas()
         if self.errors.messages:
             raise Violation("nodes logged errors:\n" + "\n".join(self.errors.messages[:5]))
 
     def deadline(self) -> float:
         """Return the deadline for an operation that starts now."""
-        return self.loop.now + WAIT_TIMEOUT_S
+        return self.loop.now + self.wait_timeout_s
 
     async def until(self, condition: Callable[[], bool], description: str) -> None:
         """Wait until ``condition()`` is true. Raise ``Violation`` on timeout."""
@@ -106,7 +107,7 @@ class World:
         while not condition():
             if self.loop.now > deadline_s:
                 raise Violation(
-                    f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {description}; "
+                    f"timed out after {self.wait_timeout_s:g} s waiting until {description}; "
                     f"{self._describe_lag()}"
                 )
             await asyncio.sleep(0.05)
@@ -152,6 +153,27 @@ class World:
         self.processes[name].alive = False
         self.network.on_killed(self.processes[name])
 
+    def cut_power(self, name: str) -> None:
+        """Kill a node's process, and lose or garble the writes that it has not synced."""
+        from tests.power_loss import cut_power
+
+        self.kill(name)
+        folder = self.config.data_dir(name)
+        trace = folder.with_name(f"{name}.trace")
+        if trace.exists():
+            cut_power(folder / "log", trace, self.rng)
+
+    async def shut_down(self, name: str) -> None:
+        """Stop a node gracefully, as SIGTERM does."""
+        await self.run_on(name, self.nodes[name].stop())
+        self.kill(name)
+
+    async def run_on(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` in the process of a node."""
+        context = copy_context()
+        context.run(owner.set, self.processes[name])
+        return await asyncio.create_task(work, context=context)
+
     def is_ready(self) -> bool:
         return all(
             name in self.nodes and self.nodes[name].local.ready.is_set() and self.processes[name].alive
@@ -186,28 +208,25 @@ class World:
         """Return whether the logs no longer hold removed messages or the data of removed replicas."""
         return all(node.replication.log.stats().bytes <= MAX_IDLE_LOG_BYTES for node in self.nodes.values())
 
-    async def call(self, method: str, params: dict[str, str]) -> None:
-        """Call a control method on a random node, retrying until it succeeds."""
+    async def call(self, method: str, params: Mapping[str, object], names: Sequence[str] = ()) -> object:
+        """Call a control method on one of ``names``, or on any node, retrying until it succeeds."""
         from brokers.engine.control.protocol import ControlError
 
         deadline_s = self.deadline()
         while True:
-            name = self.rng.choice(self.names)
-            context = copy_context()
-            context.run(owner.set, self.processes[name])
+            name = self.rng.choice(names or self.names)
             try:
-                await asyncio.create_task(self.apis[name].call(method, params), context=context)
-                return
+                return await self.run_on(name, self.apis[name].call(method, dict(params)))
             except ControlError as error:
                 if self.loop.now > deadline_s:
                     raise Violation(
-                        f"{method} {params} was rejected for {WAIT_TIMEOUT_S:g} s: {error}"
+                        f"{method} {params} was rejected for {self.wait_timeout_s:g} s: {error}"
                     ) from error
             await asyncio.sleep(0.5)
 
     # -- checks --------------------------------------------------------------------------------------
 
-    async def _compare_replicas(self) -> None:
+    async def compare_replicas(self) -> None:
         """Check that all replicas have converged to the same state."""
         from brokers.engine.node.queues.scrub import replicated_state
 

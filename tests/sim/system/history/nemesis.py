@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextvars import copy_context
 from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
 
 from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
-from tests.power_loss import cut_power
 from tests.sim.system.history.checker import MAX_HARMLESS_PAUSE_S
 from tests.sim.system.history.records import History
 from tests.sim.system.history.workload import FLOODED, LEDGER, PROBE, Role, Workload
-from tests.sim.system.loop import SYNC_DURATION_S, owner
+from tests.sim.system.loop import SYNC_DURATION_S
 from tests.sim.system.world import World
 
 REFUSAL_OUTAGE_S = (17.0, 19.0)
@@ -271,18 +269,13 @@ class Nemesis:
 
     def _kill(self, nodes: Collection[str], *, is_power_cut: bool = False) -> None:
         for node in nodes:
-            self._world.kill(node)
-            folder = self._world.config.data_dir(node)
-            if is_power_cut:
-                cut_power(folder / "log", folder.with_name(f"{node}.trace"), self._rng)
+            (self._world.cut_power if is_power_cut else self._world.kill)(node)
         self._record("power cut" * is_power_cut, down=self._schedule[-1].down | set(nodes))
 
     async def _shut_down(self, node: str) -> None:
         """Stop a node gracefully, as SIGTERM does."""
         self._record(f"{node} shuts down", degraded=self._schedule[-1].degraded | {node})
-        context = copy_context()
-        context.run(owner.set, self._world.processes[node])
-        await asyncio.create_task(self._world.nodes[node].stop(), context=context)
+        await self._world.run_on(node, self._world.nodes[node].stop())
         self._kill([node])
 
     def _start(self, nodes: Collection[str]) -> None:

@@ -1,18 +1,11 @@
-"""Run seeds of the history workload, each in a forked child process."""
+"""Run one seed of the history workload."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
-import importlib
-import json
 import logging
-import os
 import random
-import signal
 import sys
-import tempfile
-import traceback
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -33,7 +26,6 @@ FIVE_NODE_SHARE = 0.2
 """Five nodes cost more than twice as much CPU time as three. Two scenarios always use five."""
 LATE_REQUEUE_S = 5.0
 MAX_EVIDENCE_LINES = 25
-CHILD_TIMEOUT_S = 300
 ROLES_WITH_GRANTS = frozenset({Role.EXCLUSIVE, Role.SINGLE_ACTIVE, Role.TRANSIENT})
 
 
@@ -42,7 +34,6 @@ class Options:
     nodes: int | None = None
     scenario: str | None = None
     only: str | None = None
-    jobs: int = 1
     prints_history: bool = False
 
 
@@ -145,61 +136,11 @@ def _report(seed: int, run: Run, violations: Sequence[Violation], options: Optio
         yield from events
 
 
-def _run_child(
-    seed: int, loop: Loop, network: Network, rng: random.Random, root: Path, options: Options
-) -> None:
-    signal.alarm(CHILD_TIMEOUT_S)
-    rng.seed(seed)
-    random.seed(seed)
-    with tempfile.TemporaryDirectory(dir=root) as home:
-        run = Run(loop, network, rng, Path(home), options)
-        violations = [v for v in run.execute() if options.only in (None, v.property)]
-        sys.stdout.write("".join(f"{line}\n" for line in _report(seed, run, violations, options)))
-        sys.stdout.flush()
-    (root / f"{seed}.json").write_text(json.dumps(sorted({violation.property for violation in violations})))
-
-
-def run_seeds(
-    seeds: range, loop: Loop, network: Network, rng: random.Random, folder: Path | None, options: Options
-) -> int:
-    """Run the seeds and print a summary. Return the exit status: 1 if any seed failed.
-
-    ``machine.install_simulation`` must have been called with ``loop`` and ``rng``. Each child inherits them
-    unused.
-    """
-    failures: dict[str, list[int]] = defaultdict(list)
-    children: dict[int, int] = {}
-    # ``World`` imports this lazily, which would cost each child as much as a short run.
-    importlib.import_module("brokers.engine.node.node")
-    # Garbage collection would run finalizers at times that depend on what the parent did before the fork.
-    gc.disable()
-    with tempfile.TemporaryDirectory(dir=folder) as name:
-        root = Path(name)
-
-        def reap() -> None:
-            seed = children.pop(os.wait()[0])
-            result = root / f"{seed}.json"
-            for violated in json.loads(result.read_text()) if result.exists() else ["crashed"]:
-                failures[violated].append(seed)
-
-        for seed in seeds:
-            if len(children) == options.jobs:
-                reap()
-            if pid := os.fork():
-                children[pid] = seed
-                continue
-            try:
-                _run_child(seed, loop, network, rng, root, options)
-            except BaseException:  # the child must not unwind into the parent's stack
-                print(f"seed {seed}: crashed\n{traceback.format_exc()}", flush=True)
-                os._exit(1)
-            os._exit(0)
-        while children:
-            reap()
-    failed = {seed for group in failures.values() for seed in group}
-    times = os.times()
-    cpu_s = (times.children_user + times.children_system) / len(seeds)
-    print(f"{len(seeds)} seeds, {len(failed)} failed, {cpu_s:.2f} s of CPU time per seed")
-    for violated, group in sorted(failures.items()):
-        print(f"  {violated}: {len(group)} seeds: {' '.join(map(str, sorted(group)[:20]))}")
-    return int(bool(failed))
+def run_seed(
+    loop: Loop, network: Network, rng: random.Random, options: Options, seed: int, home: Path
+) -> list[str]:
+    """Run one seed, print its result, and return the violated properties."""
+    run = Run(loop, network, rng, home, options)
+    violations = [v for v in run.execute() if options.only in (None, v.property)]
+    sys.stdout.write("".join(f"{line}\n" for line in _report(seed, run, violations, options)))
+    return [violation.property for violation in violations]

@@ -1,0 +1,1 @@
+"""The recovery workload: policy changes, restarts and disk damage must not lose a confirmed message."""

@@ -1,0 +1,83 @@
+"""Engine thresholds and cache sizes that each seed draws at random, like FoundationDB's knobs.
+
+A fault that needs 1,024 metadata entries or a cold cache stays hidden in short runs with fixed values.
+"""
+
+from __future__ import annotations
+
+import importlib
+import random
+from collections import defaultdict
+from dataclasses import replace
+from typing import Any
+
+from tests.sim.system.machine import patch_attributes
+
+KIB = 1 << 10
+THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
+    "node.cluster.replication": {
+        "LogSettings.segment_bytes": (256 * KIB, 16 * KIB, 32 * KIB, 64 * KIB),
+        "LogSettings.cache_bytes": (64 * KIB, 1, 1, 4 * KIB, 4096 * KIB),
+        "LogSettings.batch_bytes": (16384 * KIB, 4 * KIB),
+        "LogSettings.open_segments": (64, 1, 2),
+        "Settings.max_append_bytes": (32 * KIB, 2 * KIB, 128 * KIB),
+        "Settings.max_inflight_bytes": (256 * KIB, 128 * KIB),
+        "Settings.max_inflight_messages": (256, 4),
+        "Settings.max_deferred_entries": (32, 0, 2),
+        "Settings.small_append_bytes": (2 * KIB, 256),
+        "Settings.chunk_bytes": (4 * KIB, 512),
+        "Settings.chunk_window": (4, 1),
+        "Settings.max_concurrent_elections": (128, 2),
+        "APPLY_BATCH_BYTES": (64 * KIB, 1, KIB),
+        "RELEASE_BATCH_SIZE": (32, 1),
+    },
+    "node.cluster.snapshots": {
+        "METADATA_SNAPSHOT_ENTRIES": (16, 1, 3, 5, 8, 1024),
+        "SNAPSHOT_DELAY_S": (3.0, 0.2, 1.0, 30.0),
+        "RELOCATE_ABOVE_BYTES": (256 * KIB, 2 * KIB, 16 * KIB),
+        "COMPACTION_INTERVAL_S": (10.0, 0.5, 2.0),
+        "MAX_LIVE_FRACTION": (0.25, 0.75),
+        "MERGE_SEGMENT_COUNT": (8, 2),
+    },
+    "core.queue.retention": {
+        "MARK_INTERVAL_BYTES": (16 * KIB, KIB),
+        "MARK_INTERVAL_MS": (1000, 100),
+        "SAMPLE_INTERVAL_BYTES": (16 * KIB, KIB),
+    },
+    "core.session.link": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB), "MAX_DELAYED_ACKS": (128, 2)},
+    "core.session.mover": {"MAX_ENTRIES_PER_ITERATION": (64, 1), "MIN_SPACE_AMPLIFICATION": (4, 1)},
+    "core.session.settlements": {"MAX_PENDING_ACKS": (256, 1), "MAX_RETURNS_PER_ITERATION": (4096, 3)},
+    "core.session.expiry_and_limits": {
+        "MAX_DEAD_LETTERS_IN_FLIGHT": (1024, 2),
+        "MAX_DROPS_PER_ITERATION": (16_384, 2),
+    },
+    "storage.rewrite": {"CHUNK_BYTES": (256 * KIB, 4 * KIB)},
+}
+"""The possible values by engine module. ``Class.field`` is a field of the settings that the module creates.
+
+The first value is the usual one. Many are scaled down, so that rare events occur within a minute.
+"""
+USUAL_VALUE_SHARE = 0.3
+
+
+def set_thresholds(seed: int | None) -> dict[str, float]:
+    """Set the thresholds of ``seed``, or the usual ones for None. Return those that are not the usual ones."""
+    unusual: dict[str, float] = {}
+    for module_name, thresholds in THRESHOLDS.items():
+        module = importlib.import_module(f"brokers.engine.{module_name}")
+        fields_by_class: dict[str, dict[str, float]] = defaultdict(dict)
+        for name, (value, *others) in thresholds.items():
+            # Each threshold has its own generator, so that a new threshold does not change the others.
+            rng = random.Random(f"{seed} {module_name} {name}")
+            if seed is not None and rng.random() >= USUAL_VALUE_SHARE:
+                value = unusual[name] = rng.choice(others)
+            class_name, _, attribute = name.rpartition(".")
+            fields_by_class[class_name][attribute] = value
+        patch_attributes(module, fields_by_class.pop("", {}))
+        for class_name, fields in fields_by_class.items():
+            patch_attributes(module, {class_name: _override_fields(getattr(module, class_name), fields)})
+    return unusual
+
+
+def _override_fields(settings_class: Any, fields: dict[str, float]) -> Any:
+    return lambda **arguments: replace(settings_class(**arguments), **fields)
