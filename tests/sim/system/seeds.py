@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import importlib
 import json
 import os
 import random
-import signal
 import sys
 import tempfile
 import traceback
@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-CHILD_TIMEOUT_S = 300
+CHILD_TIMEOUT_S = 120
 
 RunSeed = Callable[[int, Path], Iterable[str]]
 """Runs a seed in an empty folder, prints its result, and returns the names of the violated properties."""
@@ -65,7 +65,7 @@ def run_seeds(seeds: range, run_seed: RunSeed, rng: random.Random, folder: Path 
 
 
 def _run_child(seed: int, run_seed: RunSeed, rng: random.Random, root: Path) -> None:
-    signal.alarm(CHILD_TIMEOUT_S)
+    faulthandler.dump_traceback_later(CHILD_TIMEOUT_S, exit=True)
     rng.seed(seed)
     random.seed(seed)
     with tempfile.TemporaryDirectory(dir=root) as home:
