@@ -53,11 +53,11 @@ def test_same_seed_gives_same_run() -> None:
     ],
 )
 def test_client_histories_match_the_model(scenario: str, seed: int) -> None:
-    simulate("--workload", "history", "--scenario", scenario, "--seed", str(seed))
+    simulate("--workload", "history", "--scenario", scenario, "--seed", str(seed), "--usual-thresholds")
 
 
 def test_a_delete_on_a_lagging_node_reaches_the_redeclared_queue() -> None:
-    simulate("--workload", "history", "--seed", "500340")
+    simulate("--workload", "history", "--seed", "500340", "--usual-thresholds")
 
 
 def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:
