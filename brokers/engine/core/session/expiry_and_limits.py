@@ -103,6 +103,8 @@ class ExpiryAndLimits:
 
     def configure(self, settings: QueueSettings) -> None:
         """Apply new queue settings."""
+        # Use is not tracked without ``x-expires``, so a new period must not count from an earlier one.
+        self._used |= settings.expires != self.settings.expires
         self.settings = settings
         self.admits_everything = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher

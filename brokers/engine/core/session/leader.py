@@ -183,7 +183,7 @@ class QueueLeader:
         self.delete_reason = state.closed
         """Set when the close entry is applied. The node deletes the queue and clears this."""
         self._backlog: deque[Callable[[], None]] = deque()
-        """Link messages and node events that wait, in order, behind a message too large to process inline."""
+        """Link messages and node events that wait, in order, behind a deferred message (see ``defer``)."""
         self._entries_before_publishes = 0
 
         # No component refers back to the leader, so reference counting alone frees a retired leader.
@@ -302,9 +302,13 @@ class QueueLeader:
         """Handle a publish, acknowledgment or request that ``node`` sends on behalf of its clients."""
         # Links rely on in-order processing, so once one message is deferred, all later ones are too.
         if self._backlog or (type(message) in _TYPES_WITH_RUNS and len(_runs_of(message)) > MAX_INLINE_RUNS):
-            self._backlog.append(partial(self._dispatch, node, message))
+            self.defer(node, message)
         else:
             self._dispatch(node, message)
+
+    def defer(self, node: int, message: m.Message) -> None:
+        """Leave a message, and all that follow it, to ``pump``."""
+        self._backlog.append(partial(self._dispatch, node, message))
 
     def _process_backlog(self) -> bool:
         """Process deferred work. Return whether some remains for another event loop iteration."""
@@ -520,8 +524,10 @@ class QueueLeader:
         attachments, leadership = self._attachments, self.leadership
         leadership.suspicion_count = suspicion_count
         is_gated = dispatcher.is_gated = self.gate.update(limits.settings.gate, now)
-        deadline = commands.take_close_deadline(now)
         self._publishes.send_confirms()
+        if self._backlog and self._process_backlog():
+            return True
+        deadline = commands.take_close_deadline(now)
         if requests.after_publishes and not self._publishes.uncommitted_count:
             late, requests.after_publishes = requests.after_publishes, []
             requests.release(list(late))
@@ -532,8 +538,6 @@ class QueueLeader:
             and self.confirm_leadership(suspicion_count)
         ):
             attachments.send_admissions()
-        if self._backlog and self._process_backlog():
-            return True
         # Until every node has reported its unacked messages, a delivery could go to a second consumer.
         if attachments.awaited_nodes:
             return False

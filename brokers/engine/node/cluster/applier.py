@@ -121,11 +121,10 @@ class Applier:
             self._memberships.queue_changed(event.before, event.after)
         elif isinstance(event, events.PoliciesChanged):
             vhost = self._metadata.state.vhosts.get(event.vhost)
-            for info in vhost.queues.values() if vhost is not None else ():
-                self._broker.slice.run(partial(self._lifecycle.reconfigure, info.group))
+            if vhost is not None:
+                self._lifecycle.reconfigure(info.group for info in vhost.queues.values())
         elif isinstance(event, events.FormatRaised):
-            for group in tuple(self._metadata.state.by_group):
-                self._broker.slice.run(partial(self._lifecycle.reconfigure, group))
+            self._lifecycle.reconfigure(self._metadata.state.by_group)
         elif isinstance(event, events.VHostCreated):
             self._ensure_system_exchanges(event.name)
 

@@ -130,9 +130,11 @@ class Memberships:
             desired = self._desired_members(group)
             if desired is not None and multi.is_leader(group):
                 with self._queues.fences.guard(group):
-                    if not self._step(group, desired):
+                    # An outdated replica set would undo a move, and discard the newer replica.
+                    if self._queues.has_outdated_settings(group) or not self._step(group, desired):
                         self._pending_groups[group] = None
-        if multi.is_leader(METADATA_GROUP):
+        # The lease depends on the voters, so the metadata leader relies on its own log instead.
+        if multi.is_leader(METADATA_GROUP) and (log := multi.status(METADATA_GROUP)).applied >= log.commit:
             self._step(METADATA_GROUP, self._desired_members(METADATA_GROUP) or set())
         if self._local.has_joined and not self._has_pending_command:
             self._add_nodes()

@@ -91,7 +91,11 @@ class Snapshots:
             del pending[group]
             replica = self._queues.replicas.get(group)
             if isinstance(replica, DurableReplica) and group not in self._queues.fences.local:
-                if replica.wants_snapshot(now):
+                if self._queues.current_settings(group) is None and self._retention_factor() > 0.0:
+                    pending[group] = (
+                        now  # A snapshot releases history, so it waits for the retention settings.
+                    )
+                elif replica.wants_snapshot(now):
                     with self._queues.fences.guard(group):
                         self._take_snapshot(replica, now)
                 if replica.holds:
@@ -118,10 +122,10 @@ class Snapshots:
 
     def _retain_from(self, replica: DurableReplica) -> int | None:
         """Return the position of the oldest acked message to retain for history, given the available disk space."""
-        settings = self._queues.settings(replica.group)
-        if settings is None:
-            return replica.state.retain_from
+        settings = self._queues.current_settings(replica.group)
         factor = self._retention_factor()
+        if settings is None:
+            return replica.state.kept if factor > 0.0 else None
         size = int(settings.retention_bytes * factor)
         return replica.state.marks.keep_from(size, int(settings.retention * factor), replica.clock())
 

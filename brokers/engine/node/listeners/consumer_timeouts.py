@@ -54,6 +54,9 @@ class AckTimeouts:
         timeout_ms = self.timeout_of(consumer)
         if timeout_ms is not None:
             self._interval_s = min(self._interval_s, timeout_ms / 4000)
+        link = getattr(consumer, "queue", None)
+        if link is not None and self._queues.has_outdated_settings(link.group):
+            return None  # A timeout counts toward the delivery limit.
         return timeout_ms
 
     def timeout_of(self, consumer: Consumer) -> int | None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import partial
+
 from brokers.engine.core.metadata import events
 from brokers.engine.core.metadata.policies import effective_policy, merge_policies
 from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT, TRAFFIC_CONTROL_FORMAT
@@ -70,8 +73,13 @@ class QueueLifecycle:
         self._sockets.cancel_consumers(self._queues.remove(info, reason))
         self._replication.remove_group(info.group)
 
-    def reconfigure(self, group: int) -> None:
-        """Apply the current policies and cluster format to a queue, unless it has been deleted."""
+    def reconfigure(self, groups: Iterable[int]) -> None:
+        """Apply the current policies and cluster format to queues, in time slices. Each waits for its turn."""
+        for group in groups:
+            self._queues.invalidate_settings(group)
+            self._broker.slice.run(partial(self._reconfigure, group))
+
+    def _reconfigure(self, group: int) -> None:
         info = self._metadata.state.by_group.get(group)
         if info is not None:
             with self._queues.fences.guard(group):

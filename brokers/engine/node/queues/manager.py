@@ -99,8 +99,8 @@ class Queues:
         """Transient queues whose leader is known from the metadata, but has not announced itself yet."""
         self._deferred_hellos: set[int] = set()
         """New exclusive queues on this node that have not been announced to the peers yet."""
-        self._awaiting_lease: set[int] = set()
-        """Queues whose dead letters cannot be routed until the topology lease is valid."""
+        self._awaiting_metadata: set[int] = set()
+        """Queues whose leader waits for current settings, or for current bindings to route its dead letters."""
         self.on_hello: dict[int, Callable[[int, int], object]] = {}
         """Callbacks that wait for the (node, term) of a group's next leader."""
         self._me = self._local.me.id
@@ -126,6 +126,8 @@ class Queues:
         Taking a snapshot removes the group.
         """
         self._settings: dict[int, QueueSettings] = {}
+        self._outdated: set[int] = set()
+        """Queues whose ``_settings`` do not reflect an applied policy change yet."""
         self.policies: dict[int, tuple[str | None, str | None]] = {}
         """The names of the effective policy and operator policy of each queue."""
         self._timers: list[tuple[int, int]] = []
@@ -151,8 +153,8 @@ class Queues:
         """Groups whose leader was stopped, but which this node may still lead, as after a failed leadership
         transfer.
         """
-        self._awaiting_settings: set[int] = set()
-        """Groups that this node will lead as soon as the metadata provides their settings."""
+        self._awaiting_start: set[int] = set()
+        """Groups that this node will lead as soon as their settings are current."""
         self._awaiting_resume: set[int] = set()
         """Groups whose local leader waits for nodes to report the unacked messages of their consumers."""
         self._throttled_by_peer: dict[int, set[int]] = {}
@@ -269,6 +271,10 @@ class Queues:
             if replica is not None and (leader := replica.leader) is not None:
                 if group in self._deferred_hellos and node != self._me:
                     self._send_hellos(group)  # The peer resends this message after the handshake.
+                if self.has_outdated_settings(group):
+                    leader.defer(node, message)
+                    self.schedule_leader(replica)
+                    return
                 try:
                     leader.receive(node, message)
                 except Exception as error:
@@ -359,12 +365,14 @@ class Queues:
         if replica is not None and replica.leader is not None:
             self.schedule_leader(replica)
 
+    def invalidate_settings(self, group: int) -> None:
+        """Mark a queue's settings as outdated until the next ``configure``."""
+        self._outdated.add(group)
+
     def configure(self, group: int, settings: QueueSettings) -> None:
-        """Apply a queue's settings. This node does not start the queue's leader before they are known."""
+        """Apply the settings that this node's metadata gives a queue."""
         self._settings[group] = settings
-        if group in self._awaiting_settings:
-            self._awaiting_settings.discard(group)
-            self._suspended.add(group)
+        self._outdated.discard(group)
         link = self.links.get(group)
         if link is not None:
             link.configure(settings)
@@ -377,8 +385,20 @@ class Queues:
             self.schedule_leader(replica)
 
     def settings(self, group: int) -> QueueSettings | None:
-        """Return the effective settings of a queue, or None if they are not known yet."""
+        """Return a queue's last known settings, or None. Only report them: they may be outdated."""
         return self._settings.get(group)
+
+    def current_settings(self, group: int) -> QueueSettings | None:
+        """Return a queue's settings if they reflect every acknowledged metadata change, or else None.
+
+        While this returns None, the queue's leader is not started, receives nothing and does not run, and no
+        history or replica of the queue is removed. See docs/decisions/0107-current-settings.md.
+        """
+        return None if self.has_outdated_settings(group) else self._settings.get(group)
+
+    def has_outdated_settings(self, group: int) -> bool:
+        """Return whether an acknowledged metadata change may be missing from a queue's settings."""
+        return group in self._outdated or not self._lease.is_current()
 
     def close(self, group: int, reason: Reason) -> None:
         """Close a queue that this node leads, so that it accepts nothing more and is deleted."""
@@ -391,6 +411,7 @@ class Queues:
         """Remove this node's replica of a queue. Local clients continue to use the other replicas."""
         self._mark_changed(group)
         self.fences.lift(group)
+        self._awaiting_start.discard(group)
         replica = self.replicas.pop(group, None)
         if replica is not None:
             replica.retire()
@@ -407,7 +428,7 @@ class Queues:
         self._last_leader.pop(group, None)
         self._election_started.pop(group, None)
         self._suspended.discard(group)
-        self._awaiting_settings.discard(group)
+        self._outdated.discard(group)
         link = self.links.pop(group, None)
         # A message for a queue that ended with its consumers counts as delivered, unless the queue's node was lost.
         lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
@@ -441,11 +462,12 @@ class Queues:
     def _start_leader(self, replica: QueueReplica, term: int) -> None:
         if replica.group in self.fences.local:
             return
-        settings = self._settings.get(replica.group)
+        settings = self.current_settings(replica.group)
         if settings is None:
-            # The metadata log lags behind the queue's log. The leader starts after ``configure``.
-            self._awaiting_settings.add(replica.group)
+            self._awaiting_start.add(replica.group)
+            self._awaiting_metadata.add(replica.group)
             return
+        self._awaiting_start.discard(replica.group)
         peers = () if replica.group in self._deferred_hellos else self._peers.links
         leader = replica.lead(term, [self._me, *peers], settings)
         leader.exchange_deduplication = partial(self._deduplication_rules, replica.group)
@@ -492,6 +514,7 @@ class Queues:
             replica.term, replica.suspicion_count = change.term, self._replication.suspicion_count()
             return
         self._suspended.discard(change.group)
+        self._awaiting_start.discard(change.group)
         self._mark_changed(change.group)
         if replica.leader is not None:
             replica.retire()
@@ -675,7 +698,7 @@ class Queues:
         has_more = leader.pump(now, self._suspicion_count)
         if leader.limits.has_dead_letters:
             if not self.can_route():
-                self._awaiting_lease.add(replica.group)
+                self._awaiting_metadata.add(replica.group)
             elif leader.leadership.is_confirmed:
                 self._on_dead_letters(leader)
                 has_more |= leader.limits.has_dead_letters
@@ -684,6 +707,13 @@ class Queues:
     def _run_leader(self, replica: QueueReplica, now: int) -> None:
         leader = replica.leader
         if leader is None:
+            if replica.group in self._awaiting_start and self.replicas.get(replica.group) is replica:
+                self._awaiting_start.remove(replica.group)
+                self._suspended.add(replica.group)
+                self._resume(replica)
+            return
+        if self.has_outdated_settings(replica.group):
+            self._awaiting_metadata.add(replica.group)
             return
         needs_pump, replica.needs_pump = replica.needs_pump, False
         leader.leadership.suspicion_count = self._suspicion_count
@@ -764,9 +794,10 @@ class Queues:
 
     def fire_timers(self) -> None:
         """Schedule the leaders whose timers have expired. Called on every tick."""
-        if self._awaiting_lease and self.can_route():
-            while self._awaiting_lease:
-                self.schedule_group(self._awaiting_lease.pop())
+        if self._awaiting_metadata and self._lease.is_current():
+            while self._awaiting_metadata:
+                if (replica := self.replicas.get(self._awaiting_metadata.pop())) is not None:
+                    self.schedule_leader(replica)
         timers = self._timers
         now = self.clock()
         while timers and timers[0][0] <= now:
@@ -783,9 +814,12 @@ class Queues:
                 self._suspended.discard(group)
                 continue
             with self.fences.guard(group):
-                if self._may_resume(replica):
-                    self._suspended.discard(group)
-                    self._start_leader(replica, replica.term)
+                self._resume(replica)
+
+    def _resume(self, replica: QueueReplica) -> None:
+        if self._may_resume(replica):
+            self._suspended.discard(replica.group)
+            self._start_leader(replica, replica.term)
 
     def _may_resume(self, replica: QueueReplica) -> bool:
         # Earlier proposals must be applied first, so that the new leader's state includes them.

@@ -106,6 +106,7 @@ class SurplusReplicas(Api):
         return (
             info is not None
             and self._local.me.id not in info.replicas
+            and not self._queues.has_outdated_settings(group)
             and multi.has(group)
             and multi.leader_of(group) is None
         )

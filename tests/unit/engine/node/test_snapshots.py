@@ -67,9 +67,24 @@ def host_replica(state: QueueState, replication: FakeReplication) -> tuple[Durab
     return replica, SimpleNamespace(
         replicas={5: replica},
         unsnapshotted=OrderedDict({5: 0.0}),
-        settings=lambda group: settings,
+        current_settings=lambda group: settings,
         fences=fences,
     )
+
+
+def test_history_is_released_only_under_current_settings() -> None:
+    state = state_with_messages(3)
+    state.apply(4, entries.encode_settle(SettleOutcome.ACK, [(0, 3)]))
+    replication = FakeReplication()
+    replica, queues = host_replica(state, replication)
+    replica.snapshot_index = 0
+    current, queues.current_settings = queues.current_settings, lambda group: None
+    scheduler = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
+    scheduler.check(snapshots.SNAPSHOT_DELAY_S)
+    assert (state.kept, replication.snapshots) == (0, [])
+    queues.current_settings = current
+    scheduler.check(2 * snapshots.SNAPSHOT_DELAY_S)
+    assert state.kept == 3
 
 
 def test_restarted_replica_does_not_refer_to_entries_its_snapshot_released() -> None:
