@@ -100,6 +100,14 @@ def new_leader_releases_the_groups_of_unacked_messages() -> None:
 
 
 @bug
+def leader_uses_outdated_settings() -> None:
+    """Needs ``--workload recovery``."""
+    from brokers.engine.node.queues.manager import Queues
+
+    patch_attributes(Queues, {"has_outdated_settings": lambda queues, group: False})
+
+
+@bug
 def commits_without_replication() -> None:
     from brokers.engine.core.raft.group import Group
 
