@@ -33,7 +33,7 @@ NODE_COUNTS = {
 }
 POLICIES_WEIGHT = 3
 """How much more often the scenario without damage is drawn than each other one."""
-WAIT_TIMEOUT_S = 25.0
+WAIT_TIMEOUT_S = 20.0
 MAX_MESSAGES = 500
 
 
@@ -89,9 +89,9 @@ class Run:
         for queue in (DEAD_LETTER_QUEUE, *self._queues):
             await self._check_available(queue)
         for _ in range(1 if self.scenario is Scenario.DESTROYED else 2):
-            await self._operate(rng.randint(3, 7))
+            await self._operate(rng.randint(2, 5))
             if self.scenario is Scenario.POLICIES or rng.random() < 0.25:
-                await rng.choice([self._restart, self._restart, self._lag])()
+                await rng.choice([self._restart_after_policy_change, self._lag])()
             if self.scenario is not Scenario.POLICIES:
                 await self._damage_disks()
         # A fenced queue must not affect the others, so it is salvaged last.
@@ -106,7 +106,7 @@ class Run:
         rng, workload = self._rng, self._workload
         for _ in range(count):
             queue, roll = rng.choice(self._queues), rng.random()
-            if roll < (0.6 if self.scenario is Scenario.POLICIES else 0.25):
+            if roll < 0.3:
                 await workload.change_policy(queue)
                 if rng.random() < 0.5:
                     await workload.change_other_metadata()
@@ -116,11 +116,20 @@ class Run:
             if rng.random() < 0.3:
                 await workload.consume(queue, rng.randint(1, 6), requeue_share=0.4)
 
+    async def _change_policies(self) -> None:
+        for queue in self._queues:
+            await self._workload.change_policy(queue)
+
+    async def _publish_under_new_policies(self) -> None:
+        await self._change_policies()
+        for queue in self._queues:
+            await self._workload.publish(queue, 3)
+
     # Faults
 
     async def _stop(self, names: list[str]) -> None:
         """Stop nodes cleanly, kill them, or cut their power, possibly during a publish."""
-        world, method = self.world, self._rng.choice(["clean stop", "kill", "power cut"])
+        world, method = self.world, self._rng.choice(["clean stop", "kill", "power cut", "power cut"])
         publish = asyncio.create_task(self._workload.publish(self._rng.choice(self._queues), 3))
         await asyncio.sleep(self._rng.uniform(0, 0.03))
         self._note(f"{method} of {names}")
@@ -141,19 +150,27 @@ class Run:
     async def _restart(self) -> None:
         """Restart the whole cluster."""
         await self._stop(self.world.names)
-        await asyncio.sleep(self._rng.choice([0, 2]))
+        await asyncio.sleep(self._rng.choice([0, 0, 2]))
         await self._start(self.world.names)
+
+    async def _restart_after_policy_change(self) -> None:
+        """Restart while the last metadata snapshots are likely to hold replaced policies."""
+        await self._change_policies()
+        await self._workload.change_other_metadata()
+        await self._publish_under_new_policies()
+        await self._restart()
 
     async def _lag(self) -> None:
         """Let a node miss policy changes, and then try to make it the leader of every queue."""
         world, rng = self.world, self._rng
         if len(world.names) == 1:
-            await self._restart()
+            await self._restart_after_policy_change()
             return
+        await self._change_policies()
         name = rng.choice(world.names)
         others = self._workload.nodes = [other for other in world.names if other != name]
         multi = world.nodes[name].replication.multi
-        receive, is_down = multi.receive, rng.random() < 0.4
+        receive, is_down = multi.receive, rng.random() < 0.25
 
         def receive_without_metadata(peer: int, message: RaftMessage, now: float) -> None:
             if getattr(message, "group", None) != METADATA_GROUP:
@@ -165,7 +182,7 @@ class Run:
             self._note(f"{name} receives no metadata")
             await world.run_on(name, world.nodes[name].transfer_leaderships(0.2))
             patch_attributes(multi, {"receive": receive_without_metadata})
-        await self._operate(rng.randint(1, 3))
+        await self._publish_under_new_policies()
         if is_down:
             self._note(f"{name} starts")
             world.start(name)
