@@ -23,17 +23,17 @@ def simulate(*arguments: str) -> str:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_no_confirmed_message_is_lost_under_faults(seed: int) -> None:
-    simulate("--seed", str(seed), "--seconds", "10")
+    simulate("--seed", str(seed), "--seconds", "10", "--usual-thresholds")
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_pause_rate_limit_and_breaker_hold_under_faults(seed: int) -> None:
-    simulate("--workload", "gates", "--seed", str(seed), "--seconds", "20")
+    simulate("--workload", "gates", "--seed", str(seed), "--seconds", "20", "--usual-thresholds")
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_message_groups_stay_in_order_under_faults(seed: int) -> None:
-    simulate("--workload", "groups", "--seed", str(seed), "--seconds", "20")
+    simulate("--workload", "groups", "--seed", str(seed), "--seconds", "20", "--usual-thresholds")
 
 
 def test_same_seed_gives_same_run() -> None:
