@@ -127,6 +127,21 @@ class Node:
     """
     repairing: int | None = None
     """The number of replicas that have lost data. They do not vote until their leaders have repaired them."""
+    scan_progress: float | None = None
+    """The verified fraction of the log, from 0 to 1, or None if no disk scan is running."""
+    scan_finished_at: float | None = None
+    """Unix time at which the last complete disk scan finished, or None if there was none."""
+    damaged_records: int | None = None
+    """The number of damaged log records that are not repaired yet."""
+    damage_totals: Mapping[str, int] = field(default_factory=dict)
+    """Counters since the node started: damaged records that were ``found``, ``repaired`` from a copy, and
+    ``discarded`` because they held only history, and the ``scanned_bytes``.
+    """
+    data_loss: Mapping[str, str] = field(default_factory=dict)
+    """A description of the loss, by Raft group, for each replica that needs a record without an intact copy.
+
+    The replica is fenced until a copy is found or the queue is salvaged. Group 0 is the metadata.
+    """
     memory_limit: int | None = None
     """Memory use in bytes above which publishing is blocked. ``disk_limit`` is the minimum free disk space."""
     disk_limit: int | None = None
