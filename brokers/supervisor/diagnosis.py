@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.management.forced_recovery import (
     Survivor,
     has_majority,
@@ -15,7 +16,6 @@ from brokers.engine.management.forced_recovery import (
     survivors_by_group,
     voting_nodes,
 )
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 
 MAX_LISTED_QUEUES: Final = 5
 """The maximum number of queues that are listed by name for each cause of a lost majority."""

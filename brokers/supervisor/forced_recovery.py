@@ -31,6 +31,7 @@ from typing import Any, Final
 from brokers.engine.config import INVITATIONS, RECOVERIES, REMOVALS, ROTATIONS, ClusterConfig
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.log_files import log_dir
 from brokers.engine.management.forced_recovery import (
     Survivor,
@@ -38,7 +39,6 @@ from brokers.engine.management.forced_recovery import (
     most_complete,
     survivors_by_group,
 )
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.supervisor.home import HomeLock, terminate_orphaned_nodes
 from brokers.supervisor.nodes import node_process_spec
 from brokers.supervisor.supervisor import Supervisor

@@ -18,6 +18,22 @@ Conventions
 - Listings omit the virtual host ``amq.console``, and calls that address it are rejected
   (``management/internal_vhost.py``).
 
+Damaged disks
+-------------
+
+The types are defined in ``damage_rows``.
+
+``start_disk_scan {}``
+    Start the background verification of the called node's log, unless it is running.
+
+``damage_report {}`` -> ``{queues: [QueueDamage]}``
+    List the called node's replicas that need a record without an intact copy.
+
+``salvage_queue {vhost?, name, kind?, dry_run? (false), force? (false)}`` -> ``SalvageResult``
+    Rebuild a fenced queue from its intact messages. ``force`` proceeds although a replica is unreachable.
+
+Nodes call ``entry_copies``, ``salvage_plan`` and ``salvage_replica`` on each other.
+
 Cluster status
 --------------
 

@@ -43,6 +43,7 @@ WATCH_TIMEOUT_S: Final = 5.0
 IDEMPOTENT_METHODS: Final = frozenset(
     {
         "ping",
+        *("start_disk_scan", "damage_report", "entry_copies", "salvage_plan"),
         "linked_hosts",
         "snapshot",
         "queue",

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 from brokers.engine.control.params import Params, number
 from brokers.engine.control.protocol import bad_params, conflict, not_found
 from brokers.engine.core.messages.blocks import encode_entry
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.management.backup import HOLD_DURATION_S, MAX_CHUNK_BYTES, catch_up
 from brokers.engine.management.definitions import export
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.queues.replicas import QueueReplica
 

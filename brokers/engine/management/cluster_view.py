@@ -19,10 +19,10 @@ from brokers.engine.control import rows
 from brokers.engine.control.params import Params, flag
 from brokers.engine.control.rows import QueueState, ReplicaRole, Row
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.management.node_stats import Statistics
 from brokers.engine.management.peer_reports import Reports
 from brokers.engine.management.queue_stats import QueueRows, leaderless_row
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.peers import Peers
 from brokers.engine.node.listeners.addresses import client_address
 

@@ -19,9 +19,8 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state import ZONES_FORMAT, MetadataState
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.queue import entries
-from brokers.engine.core.raft.records import KIND_DATA
+from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP
 from brokers.engine.core.raft.types import ChangeRefused, Membership
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.rpc import Api, Committer
 from brokers.engine.storage.errors import DamagedRecord
 
@@ -121,32 +120,29 @@ class ForcedRecoveryApi(Api):
     async def do_verify_log(self, params: Params) -> object:
         """Verify the checksums of all log entries. Return ``[group, time in ms]`` of each queue's last message.
 
-        A damaged record stops the node, as it does everywhere. The next start determines which entries are
-        intact.
+        Damaged entries are skipped. Reading them starts their repair.
         """
         multi, last_stamps = self._replication.multi, []
         for group in filter(multi.has, multi.groups):
             status = multi.status(group)
-            try:
-                last_stamps.append(
-                    (group, await asyncio.to_thread(self._last_stamp, group, status.first, status.last))
-                )
-            except DamagedRecord as error:
-                self._scheduler.fail(error)
-                raise conflict(str(error)) from error
+            last_stamps.append(
+                (group, await asyncio.to_thread(self._last_stamp, group, status.first, status.last))
+            )
         return last_stamps
 
     def _last_stamp(self, group: int, first: int, last: int) -> int:
         stamp = 0
         # A group that is still running may have compacted these entries in the meantime.
         with suppress(LookupError):
-            for entry in self._replication.entries(group, first, last):
-                if (
-                    group != METADATA_GROUP
-                    and entry.kind == KIND_DATA
-                    and entry.payload[0] in entries.PUBLISH_KINDS
-                ):
-                    stamp = entries.publish_head(entry.payload)[0]
+            for index in range(first, last + 1):
+                with suppress(DamagedRecord):
+                    (entry,) = self._replication.log.read(group, index, index, 0)
+                    if (
+                        group != METADATA_GROUP
+                        and entry.kind == KIND_DATA
+                        and entry.payload[0] in entries.PUBLISH_KINDS
+                    ):
+                        stamp = entries.publish_head(entry.payload)[0]
         return stamp
 
     async def do_survivors(self, params: Params) -> object:

@@ -22,9 +22,10 @@ from brokers.engine.control.params import Params, number, search, text
 from brokers.engine.control.protocol import ControlError, bad_params, not_found
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.messages.search import MessageSearch
-from brokers.engine.core.queue.entries import EntryMessages, split_messages
+from brokers.engine.core.queue.entries import EntryLost, EntryMessages, split_messages
 from brokers.engine.core.queue.intervals import to_runs
 from brokers.engine.core.queue.state import QueueState
+from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session import stream
 from brokers.engine.management.message_traces import TIME_SLICE_S, MessageOutcomes, MessageTraces, TraceReader
 from brokers.engine.management.messages import DEFAULT_MAX_BODY_BYTES
@@ -184,7 +185,14 @@ class HistoryScan:
         first = self.position
         entry, base, size = self._replica.state.locate(first)
         end = min(base + size, end)
-        messages = self._replica.read(entry)
+        try:
+            messages = self._replica.read(entry)
+        except (EntryLost, UnreadableRecord) as error:
+            if isinstance(error, UnreadableRecord) and any(self._replica.state.settled.gaps(first, end)):
+                raise
+            self.gone += end - first
+            self.position = end
+            return []
 
         def find_matches() -> list[StoredMessage]:
             nonlocal end

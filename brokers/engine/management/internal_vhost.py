@@ -20,9 +20,10 @@ PLACEMENT_METHODS: Final = frozenset(
         *("queue", "digest", "transfer_leadership", "add_replica", "remove_replica"),
         *("state_at", "fence_replica", "renew_replica", "parted_with"),
         *("verify_log", "survivors", "accept_loss", "force_alone"),
+        *("entry_copies", "salvage_queue", "salvage_plan", "salvage_replica"),
     }
 )
-"""Methods that inspect, move or repair replicas. They neither return nor change messages and definitions."""
+"""Methods that inspect, move or repair replicas. They cannot add messages or change definitions."""
 _VHOST_METHODS: Final = frozenset({"set_vhost", "delete_vhost"})
 """Methods whose ``name`` parameter is a virtual host."""
 

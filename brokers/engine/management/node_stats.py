@@ -14,10 +14,10 @@ from brokers.engine.control.rows import NodeState, Row, row_of
 from brokers.engine.core.catch_up import CatchUp
 from brokers.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.alarms import Alarms, resident_bytes
 from brokers.engine.node.cluster.admissions import replaced_nodes
 from brokers.engine.node.cluster.draining import Draining
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.listeners.addresses import client_address
 from brokers.engine.node.queues.replicas import TransientReplica
 
@@ -29,10 +29,12 @@ if TYPE_CHECKING:
     from brokers.engine.node.cluster.isolation import Isolation
     from brokers.engine.node.cluster.peers import Peers
     from brokers.engine.node.cluster.replication import Replication
+    from brokers.engine.node.disk_scan import DiskScan
     from brokers.engine.node.listeners.amqp import ClientSockets, ListenerConfig
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
     from brokers.engine.node.queues.manager import Queues
+    from brokers.engine.node.queues.repairs import Repairs
     from brokers.engine.node.scheduler import Scheduler
 
 FILE_COUNT_INTERVAL_S = 10.0
@@ -159,6 +161,8 @@ class Statistics:
         listener_config: ListenerConfig,
         draining: Draining,
         usage: UsageMeter,
+        repairs: Repairs,
+        disk_scan: DiskScan,
     ) -> None:
         self._metadata = metadata
         self._local = local
@@ -177,6 +181,8 @@ class Statistics:
         self._draining = draining
         self._catch_up = CatchUp()
         self.usage = usage
+        self._repairs = repairs
+        self._disk_scan = disk_scan
 
     def node_row(self) -> Row:
         """Return this node's statistics, plus its clock and disk latency for comparison with its peers."""
@@ -223,6 +229,11 @@ class Statistics:
             fenced={str(group): fault for group, fault in self._queues.fences.local.items()},
             learning=sum(group in by_group for group in self._replication.multi.learner_groups),
             repairing=self._replication.multi.damaged_count,
+            scan_progress=self._disk_scan.progress,
+            scan_finished_at=self._disk_scan.finished_at,
+            damaged_records=log.fault_count,
+            damage_totals={**log.damage_totals, "scanned_bytes": self._disk_scan.scanned_bytes},
+            data_loss=self._repairs.data_loss,
             catching_up=self._is_catching_up(),
             isolated=self._isolation.is_isolated,
             relayed={

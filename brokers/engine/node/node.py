@@ -20,6 +20,7 @@ from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
 from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata.placement import SlowDiskDetector
 from brokers.engine.core.metadata.state_machine import Metadata
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.management.admin import AdminApi
 from brokers.engine.management.api import NodeApi
 from brokers.engine.management.archive import ArchiveApi
@@ -45,6 +46,7 @@ from brokers.engine.management.queue_stats import QueueRows
 from brokers.engine.management.redrive import RedriveApi
 from brokers.engine.management.replay import ReplayApi, RetentionLeaseApi
 from brokers.engine.management.rotation import RotationApi
+from brokers.engine.management.salvage import SalvageApi
 from brokers.engine.management.tails import TailsApi
 from brokers.engine.management.topology import TopologyApi
 from brokers.engine.management.traffic_control import TrafficControlApi
@@ -62,7 +64,7 @@ from brokers.engine.node.cluster.lost_nodes import LostNodes
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.membership import Memberships
 from brokers.engine.node.cluster.metadata_forwarder import MetadataForwarder, metadata_log_status
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP, MetadataService
+from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.cluster.peer_dispatcher import PeerDispatcher
 from brokers.engine.node.cluster.peers import LEASE, REPLY, TICK_S, Peers
 from brokers.engine.node.cluster.provisioning import DefaultAccess, StartupDefinitions
@@ -70,6 +72,7 @@ from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.rpc import Calls, Committer, LeaderRouter
 from brokers.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.engine.node.cluster.startup import Startup
+from brokers.engine.node.disk_scan import DiskScan, scan_interval
 from brokers.engine.node.listeners.amqp import AmqpListener, AmqpSocket, ClientSockets, ListenerConfig
 from brokers.engine.node.listeners.backpressure import QueueBackpressure
 from brokers.engine.node.listeners.broker import NodeBroker
@@ -82,6 +85,7 @@ from brokers.engine.node.queues.dead_letters import DeadLettering
 from brokers.engine.node.queues.delays import DelayedApi, Delays
 from brokers.engine.node.queues.lifecycle import QueueLifecycle
 from brokers.engine.node.queues.manager import Queues
+from brokers.engine.node.queues.repairs import Repairs
 from brokers.engine.node.queues.replica_store import ReplicaStore
 from brokers.engine.node.queues.scrub import Scrub
 from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
@@ -122,6 +126,7 @@ class Node:
         self.scheduler = Scheduler(loop, self._turn)
         # Invalid settings must be reported before the log is opened.
         listener_config = ListenerConfig.from_environment(config, me)
+        self._scan_interval_s = scan_interval()
         self._default_access = DefaultAccess.from_environment()
         self._definitions = StartupDefinitions(self.local)
         credentials = Credentials(config)
@@ -282,6 +287,18 @@ class Node:
     def _build_state_machines(self, committer: Committer, credentials: Credentials) -> None:
         """Build the components that react to committed entries and to peers."""
         self.snapshots = Snapshots(self.replication, self.queues, self.metadata)
+        self.repairs = Repairs(
+            self.metadata,
+            self.local,
+            self.scheduler,
+            self.directory,
+            self.replication,
+            self.calls,
+            self.queues,
+            self.snapshots,
+        )
+        scan_file = self.local.config.data_dir(self.local.me.name) / "log" / "scan"
+        self.disk_scan = DiskScan(self.metadata, self.replication.log, scan_file, self._scan_interval_s)
         self.replica_store = ReplicaStore(self.scheduler, self.replication, self.queues)
         self.memberships = Memberships(
             self.metadata,
@@ -413,6 +430,8 @@ class Node:
             listener_config,
             self.draining,
             usage,
+            self.repairs,
+            self.disk_scan,
         )
         queue_rows = QueueRows(
             self.metadata,
@@ -532,6 +551,18 @@ class Node:
             nodes,
             scrub,
             surplus,
+            self.repairs,
+            self.disk_scan,
+            SalvageApi(
+                self.metadata,
+                self.local,
+                self.scheduler,
+                self.directory,
+                self.replication,
+                self.calls,
+                self.queues,
+                self.repairs,
+            ),
             AdminApi(
                 self.metadata, committer, self.scheduler, self.memberships, self.broker, self.view.connections
             ),
@@ -646,9 +677,14 @@ class Node:
             self.control.accept,
             self._accept_tunnel,
         )
-        for work in (self._tick(), self._join_secret.follow_file(), self._locator.run()):
+        for work in (
+            self._tick(),
+            self._join_secret.follow_file(),
+            self._locator.run(),
+            self.disk_scan.run(),
+        ):
             self._tasks.append(self.scheduler.loop.create_task(work))
-            self._tasks[-1].add_done_callback(self._on_task_done)
+            self._tasks[-1].add_done_callback(self.scheduler.fail_on_error)
         self.scheduler.wake()
         await self.startup.join()
         await self._definitions.run(self.calls.call, self.metadata.state.format)
@@ -678,6 +714,7 @@ class Node:
         await self.peers.close()
         # The loop keeps running while the log closes, and nothing may be appended from here on.
         self._is_closing = True
+        self.repairs.stop()
         for task in self._tasks:
             task.cancel()
         await asyncio.to_thread(self.replication.log.close)
@@ -729,6 +766,7 @@ class Node:
             self.isolation.tick()
             self.lost_nodes.tick()
             self.snapshots.check(now, is_disk_low=DISK in self.alarms.active)
+            self.repairs.tick()
             self.startup.bootstrap()
             if now - last_slow_tick_at >= 0.5:
                 last_slow_tick_at = now
@@ -794,12 +832,6 @@ class Node:
         peers.flush()
         if self.sockets.dirty:
             self.sockets.flush()
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and task.exception() is not None:
-            self.scheduler.fail(
-                task.exception() or RuntimeError("a background task of the node ended unexpectedly")
-            )
 
     def _on_log_failure(self, error: Exception) -> None:
         if isinstance(error, LogFull):

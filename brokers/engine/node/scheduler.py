@@ -40,3 +40,8 @@ class Scheduler:
         _log.critical("fatal error, stopping the node: %r", error, exc_info=error)
         if not self.failed.done():
             self.failed.set_result(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+
+    def fail_on_error(self, task: asyncio.Task[None]) -> None:
+        """Stop the node if the finished ``task`` raised an exception. Use it as the task's done callback."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error)

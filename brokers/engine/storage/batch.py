@@ -63,6 +63,7 @@ class Batch(NamedTuple):
     buffers: list[bytes]
     placed_items: list[PlacedItem]
     end: int
+    headers: list[bytes]
 
 
 def frame_batch(items: Iterable[Item], start: int, salt: int) -> Batch:
@@ -96,7 +97,7 @@ def frame_batch(items: Iterable[Item], start: int, salt: int) -> Batch:
     # The trailer is the commit marker: recovery discards a final batch that lacks it.
     trailer = fmt.pack_batch_record([placed.offset for placed in placed_items], headers, start, offset, salt)
     buffers.append(trailer)
-    return Batch(buffers, placed_items, offset + len(trailer))
+    return Batch(buffers, placed_items, offset + len(trailer), headers)
 
 
 def index_item(table: SegmentTable, placed: PlacedItem) -> None:

@@ -24,8 +24,10 @@ from brokers.engine.storage.batch import (
     index_item,
     snapshot_record,
 )
-from brokers.engine.storage.groups import Extent, GroupLog
-from brokers.engine.storage.segment import OpenSegments, Segment
+from brokers.engine.storage.disk import DISK_FULL_ERRNOS
+from brokers.engine.storage.errors import DamagedRecord
+from brokers.engine.storage.groups import Extent, Fault, GroupLog
+from brokers.engine.storage.segment import SUSPECT_SUFFIX, OpenSegments, Segment
 from brokers.engine.storage.table import GroupSummary, SegmentTable
 
 MIB = 1 << 20
@@ -84,6 +86,55 @@ class Catalog:
         """Set when a change may have made a segment deletable."""
         self.pending_deletion: set[int] = set()
         """Segments about to be deleted. The segment list on disk may already omit them."""
+        self.faults: dict[Fault, None] = {}
+        """The damaged records that reads have found. Some may no longer be needed (see ``segment_of``)."""
+        self.damage_totals = dict.fromkeys(("found", "repaired", "discarded"), 0)
+        """The number of damaged records since the log was opened, by outcome."""
+        self.suspects = {int(path.stem) for path in folder.glob("*" + SUSPECT_SUFFIX)}
+        """The segments in which damage was found."""
+
+    # Damage. ``report_damage`` and ``mark_suspect`` take the lock themselves.
+
+    def report_damage(
+        self, group: int, index: int, path: Path, offset: int, snapshot_term: int | None = None
+    ) -> DamagedRecord:
+        """Register a damaged entry, or with ``snapshot_term`` a damaged snapshot. Return the error to raise."""
+        with self.lock:
+            term, state = snapshot_term, self.groups.get(group)
+            if term is None and state is not None:
+                term = state.term_at(index)
+            if (
+                term is not None
+                and (fault := Fault(group, index, term, snapshot_term is not None)) not in self.faults
+            ):
+                self.faults[fault] = None
+                self.damage_totals["found"] += 1
+        self.mark_suspect(path)
+        return DamagedRecord(group, index, path, offset)
+
+    def mark_suspect(self, path: Path) -> None:
+        """Record that the segment at ``path`` has damage, so that it is verified again after a restart."""
+        number = int(path.stem)
+        with self.lock:
+            if number in self.suspects:
+                return
+            self.suspects.add(number)
+        try:
+            path.with_suffix(SUSPECT_SUFFIX).touch(0o600)
+        except OSError as error:
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+
+    def segment_of(self, fault: Fault) -> Segment | None:
+        """Return the segment of a damaged record, or None if the record was released or replaced."""
+        state = self.groups.get(fault.group)
+        if state is None:
+            return None
+        if fault.is_snapshot:
+            is_current = state.snapshot is not None and state.snapshot[:2] == (fault.index, fault.term)
+            return self.segments[state.snapshot_segment] if is_current else None
+        span = state.span_of(fault.index)
+        return self.segments[span.segment] if span and state.term_at(fault.index) == fault.term else None
 
     # Appending.
 
@@ -232,8 +283,7 @@ class Catalog:
         self._tail_synced += entry_count
         self.evict()
 
-    @staticmethod
-    def _on_control_record_written(segment: Segment, table: SegmentTable, item: ControlRecord) -> None:
+    def _on_control_record_written(self, segment: Segment, table: SegmentTable, item: ControlRecord) -> None:
         frame, owner = item.frame, item.owner
         if frame.type == fmt.REMOVED:
             segment.removed_groups.add(frame.group)
@@ -247,6 +297,7 @@ class Catalog:
             owner.written_hard_state, owner.hard_state_segment = item.record, segment.number
         elif owner is not None and frame.type == fmt.SNAPSHOT:
             snapshot = owner.pending_snapshots.pop(0)
+            self.faults.pop(Fault(frame.group, frame.index, frame.term, is_snapshot=True), None)
             if (snapshot.index, snapshot.term) <= owner.base:
                 owner.snapshot, owner.snapshot_segment = table.tables[frame.group].snapshot, segment.number
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.catalog import Catalog
 from brokers.engine.storage.disk import Disk
-from brokers.engine.storage.errors import DamagedRecord
 from brokers.engine.storage.rewrite import SegmentRewriter
 from brokers.engine.storage.segment import Segment
 from brokers.engine.storage.writer import Writer
@@ -61,7 +60,7 @@ class Compactor:
             closed = {
                 number: segment
                 for number, segment in catalog.segments.items()
-                if number != self._writer.active_segment_number and not segment.is_lossy
+                if number != self._writer.active_segment_number and self._is_intact(segment)
             }
         for number in scanned.keys() - closed.keys():
             del scanned[number]
@@ -80,6 +79,10 @@ class Compactor:
             if time.monotonic() > deadline:
                 break
         return numbers
+
+    def _is_intact(self, segment: Segment) -> bool:
+        """Return whether the segment has no known damage. The disk scan compacts a suspect one after its repair."""
+        return not segment.is_lossy and segment.number not in self._catalog.suspects
 
     def _live_bytes(self, segment: Segment) -> int:
         """Return the number of bytes that compacting the segment would retain."""
@@ -114,7 +117,7 @@ class Compactor:
         with self._catalog.lock:
             for number, segment in sorted(self._catalog.segments.items()):
                 is_mergeable = (
-                    segment.size <= self._segment_bytes // SMALL_SEGMENT_DIVISOR and not segment.is_lossy
+                    segment.size <= self._segment_bytes // SMALL_SEGMENT_DIVISOR and self._is_intact(segment)
                 )
                 if (
                     number == self._writer.active_segment_number
@@ -164,18 +167,14 @@ class Compactor:
             segments = [catalog.segments[number] for number in numbers]
             if any(segment.is_lossy for segment in segments):  # a clean copy would hide the data loss
                 return 0
+            for number in numbers:
+                catalog.open_segments.drop(number)  # Reopening verifies the index file.
             sources = [(segment, catalog.open_segments.get(segment)) for segment in segments]
             # opening may rebuild an index and detect corruption
             if any(segment.is_lossy for segment in segments):
                 return 0
         released = segments[-1].release_count
-        try:
-            freed_bytes = SegmentRewriter(self._folder, catalog, self._writer, self._disk, sources).run()
-        except DamagedRecord as error:
-            with catalog.lock:
-                for segment in segments:
-                    segment.is_lossy |= segment.path == error.path
-            raise
+        freed_bytes = SegmentRewriter(self._folder, catalog, self._writer, self._disk, sources).run()
         with self._scan_lock:
             self._scanned[numbers[-1]] = released
         return freed_bytes

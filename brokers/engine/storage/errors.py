@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from brokers.engine.core.raft.records import UnreadableRecord
+
 
 class StorageError(Exception):
-    """Base class of all storage exceptions."""
+    """Base class of the exceptions that affect the whole log."""
 
 
 class FolderInUse(StorageError):
@@ -32,13 +34,13 @@ class UnsupportedFormat(StorageError):
         self.version = version
 
 
-class DamagedRecord(StorageError):
-    """A record on disk is corrupt."""
+class DamagedRecord(UnreadableRecord):
+    """A record on disk is corrupt. Unlike a ``StorageError``, this affects only one Raft group."""
 
     def __init__(self, group: int, index: int, path: Path, offset: int) -> None:
         super().__init__(
-            f"entry {index} of group {group} is damaged: checksum failed in {path} at byte {offset}; this "
-            f"replica has to be repaired from its peers"
+            f"record {index} of Raft group {group} is damaged: checksum failed in {path} at byte {offset}; "
+            "try again after the node has repaired it"
         )
         self.group = group
         self.index = index

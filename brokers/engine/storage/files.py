@@ -11,12 +11,12 @@ import secrets
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from zlib_ng.zlib_ng import crc32
-
+from brokers.engine.storage import copies
 from brokers.engine.storage import format as fmt
+from brokers.engine.storage.batch import control_record, frame_batch
 from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 from brokers.engine.storage.reserve import Reserve
-from brokers.engine.storage.segment import Segment, log_path, sidecar_path
+from brokers.engine.storage.segment import SUSPECT_SUFFIX, Segment, log_path, sidecar_path
 from brokers.engine.storage.sidecar import pack_sidecar
 from brokers.engine.storage.table import SegmentTable
 
@@ -68,39 +68,35 @@ def create_segment(
     fd = reserve.open()
     try:
         numbers = sorted({*existing, number})
-        first_batch = frame_segment_list(numbers, salt)
-        disk.write(fd, (fmt.pack_segment_header(number, salt), first_batch), 0)
+        list_record = control_record(fmt.LIST, 0, payload=fmt.pack_segment_list(numbers))
+        batch = frame_batch([list_record], fmt.SEGMENT_HEADER_BYTES, salt)
+        disk.write(fd, (fmt.pack_segment_header(number, salt), *batch.buffers), 0)
         disk.sync_all(fd, reserve.path)
         reserve.rename_to(path)
         # The name must be durable before any record in this segment is reported as durable.
         disk.sync_folder(folder)
+        copies.append_copies(path, salt, copies.pack_batch_copies(batch))
     except OSError:
         disk.close(fd)
         raise
     table = SegmentTable()
     table.listed_segments = numbers
-    segment = Segment(number, path, salt, fmt.SEGMENT_HEADER_BYTES + len(first_batch), table)
+    segment = Segment(number, path, salt, batch.end, table)
     segment.handle = segment.create_handle(fd, table)
     return segment
-
-
-def frame_segment_list(numbers: Iterable[int], salt: int) -> bytes:
-    """Serialize a segment's first batch, which lists all existing segments."""
-    start = fmt.SEGMENT_HEADER_BYTES
-    payload = fmt.pack_segment_list(numbers)
-    header = fmt.pack_header(fmt.LIST, 0, 0, 0, 0, len(payload), start, crc32(payload), salt + start)
-    end = start + fmt.HEADER_BYTES + len(payload)
-    return header + payload + fmt.pack_batch_record([start], [header], start, end, salt)
 
 
 def seal_segment(disk: Disk, fd: int, path: Path, size: int, salt: int) -> int:
     """Append the ``END`` record at ``size``, truncate the file after it and fsync. Return the new size."""
     end = fmt.pack_end(size, salt)
     disk.write(fd, (end,), size)
-    size += len(end)
-    disk.truncate(fd, size)
+    disk.truncate(fd, size + len(end))
     disk.sync_all(fd, path)
-    return size
+    items = [
+        copies.pack_copy(size + at, end[at : at + fmt.HEADER_BYTES], b"") for at in (0, fmt.HEADER_BYTES)
+    ]
+    copies.append_copies(path, salt, items)
+    return size + len(end)
 
 
 def clear_tail(disk: Disk, fd: int, path: Path, size: int) -> None:
@@ -128,6 +124,8 @@ def remove_segments(
         path, sidecar = log_path(folder, number), sidecar_path(folder, number)
         if sidecar.exists():
             disk.remove(sidecar)
+        for suffix in (copies.SUFFIX, SUSPECT_SUFFIX):
+            path.with_suffix(suffix).unlink(missing_ok=True)
         if path.exists() and (number in in_use or not reserve.recycle(path)):
             disk.remove(path)
     disk.sync_folder(folder)

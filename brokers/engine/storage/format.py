@@ -147,6 +147,15 @@ def unpack_segment_header(data: bytes, path: Path) -> tuple[int, int] | None:
     return None
 
 
+def read_segment_header(path: Path) -> tuple[int, int] | None:
+    """Like ``unpack_segment_header``, for the file at ``path``. Return None if it is missing."""
+    try:
+        with path.open("rb") as file:
+            return unpack_segment_header(file.read(SEGMENT_HEADER_BYTES), path)
+    except FileNotFoundError:
+        return None
+
+
 def pack_header(
     type_: int,
     kind: int,

@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from brokers.engine.core.raft.records import Entry, HardState, Snapshot
 from brokers.engine.storage.table import SnapshotLocation
+
+
+class Fault(NamedTuple):
+    """The identity of an entry or snapshot whose record is damaged."""
+
+    group: int
+    index: int  # type: ignore[assignment]  # Raft's term; tuple.index() is not needed
+    term: int
+    is_snapshot: bool = False
 
 
 @dataclass(slots=True)

@@ -6,7 +6,7 @@ import fcntl
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -23,10 +23,12 @@ from brokers.engine.storage.lineage import Lineage
 from brokers.engine.storage.losses import Damage
 from brokers.engine.storage.reading import read_entries, read_snapshot
 from brokers.engine.storage.reclaim import Reclaimer
-from brokers.engine.storage.recovery import build_image, recover
+from brokers.engine.storage.recovery import build_image, recover, restore_essential_records
+from brokers.engine.storage.repair import Repairer
 from brokers.engine.storage.reserve import Reserve
 from brokers.engine.storage.search import search_entries
-from brokers.engine.storage.sync_marker import Position
+from brokers.engine.storage.segment import Segment
+from brokers.engine.storage.sync_marker import ZERO_POSITION, Position
 from brokers.engine.storage.writer import Writer, WriteRequest
 
 
@@ -62,8 +64,9 @@ class Log:
     _catalog: Catalog
     _writer: Writer
     compactor: Compactor
+    repairer: Repairer
     damages: list[Damage]
-    """Corruption detected at startup.
+    """Corruption detected at startup that ``repairer`` cannot undo.
 
     If ``group`` is None, any group may have lost records, including a group for which no image was recovered.
     """
@@ -82,12 +85,14 @@ class Log:
         on_synced: Callable[[int], None],
         on_failure: Callable[[Exception], None] = _raise,
         disk: Disk | None = None,
+        synced: Position = ZERO_POSITION,
     ) -> tuple[Log, list[GroupImage]]:
         """Open or create the log in ``folder`` and run recovery. Return the log and its group images.
 
         The writer thread calls both callbacks. ``on_synced(token)`` reports that every ``append`` up to the
         one with this token is durable. ``on_failure(error)`` reports either ``LogFull``, after which writing
-        resumes automatically when space is available, or a permanent failure.
+        resumes automatically when space is available, or a permanent failure. ``synced`` is the position in
+        the node's sync marker, which shows that damage to the last batch is not a torn tail.
 
         Raises:
             FolderInUse: If another process has the log open.
@@ -102,7 +107,10 @@ class Log:
         try:
             reserve = Reserve(folder, disk, settings.segment_bytes if settings.preallocate else 0)
             catalog = Catalog(folder, settings)
-            recovered = recover(folder, catalog, disk, reserve)
+            recovered = recover(folder, catalog, disk, reserve, synced)
+            repairer = Repairer(catalog, disk)
+            for state in catalog.groups.values():
+                restore_essential_records(catalog, repairer, state)
             lineage = Lineage(folder, disk, recovered.end)  # before the writer extends the log
             writer = Writer(folder, catalog, disk, reserve, settings, recovered, on_synced, on_failure)
         except BaseException as error:
@@ -117,6 +125,7 @@ class Log:
             catalog,
             writer,
             compactor,
+            repairer,
             recovered.damages,
             recovered.end,
             settings.segment_bytes,
@@ -187,11 +196,11 @@ class Log:
     def read(self, group: int, low: int, high: int, max_bytes: int) -> list[Entry]:
         """Return the entries of ``group`` from ``low`` to ``high`` inclusive (see ``LogReader``).
 
-        Reading stops at the first missing index or at ``max_bytes``, but returns at least one entry.
+        Reading stops at the first missing or damaged entry or at ``max_bytes``, but returns at least one entry.
 
         Raises:
             LookupError: If entry ``low`` is missing.
-            DamagedRecord: If an entry fails its checksum.
+            DamagedRecord: If entry ``low`` fails its checksum.
         """
         return read_entries(self._catalog, group, low, high, max_bytes)
 
@@ -277,6 +286,46 @@ class Log:
             self._catalog.needs_reclaim = True
             item = control_record(fmt.REPAIRED, group)
             self._writer.enqueue(WriteRequest([item], item_size(item), None, time.monotonic()))
+
+    @property
+    def fault_count(self) -> int:
+        """The number of damaged records, including those that ``repairer.faults`` would find obsolete."""
+        return len(self._catalog.faults)
+
+    @property
+    def damage_totals(self) -> Mapping[str, int]:
+        """See ``Catalog.damage_totals``."""
+        return self._catalog.damage_totals
+
+    def term_at(self, group: int, index: int) -> int | None:
+        """Return the term of an entry, even of a damaged one, or None if it is not in the log."""
+        with self._catalog.lock:
+            return self._catalog.groups[group].term_at(index)
+
+    def end_of(self, group: int) -> tuple[int, int]:
+        """Return the (term, index) of the group's last entry, even if earlier ones are lost."""
+        with self._catalog.lock:
+            state = self._catalog.groups.get(group)
+            return (0, 0) if state is None else (state.term_at(state.last) or 0, state.last)
+
+    def index_ranges(self, group: int) -> list[range]:
+        """Return the indexes of the group's durable entries, in ascending order."""
+        with self._catalog.lock:
+            state = self._catalog.groups.get(group)
+            return [range(span.first, span.last + 1) for span in state.spans] if state else []
+
+    def durable_snapshot_index(self, group: int) -> int:
+        """Return the index of the group's last durable snapshot, or 0."""
+        with self._catalog.lock:
+            state = self._catalog.groups.get(group)
+            return state.snapshot.index if state and state.snapshot else 0
+
+    def segments(self, *, only_suspect: bool = False) -> list[Segment]:
+        """Return all segments, or only those in which damage was found, oldest first."""
+        with self._catalog.lock:
+            segments = self._catalog.segments
+            numbers = self._catalog.suspects & segments.keys() if only_suspect else segments
+            return [segments[number] for number in sorted(numbers)]
 
     def stalled_for(self, now: float) -> float:
         """Return the age in seconds of the oldest unsynced append at monotonic time ``now``, or 0."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import struct
 
 from zlib_ng.zlib_ng import crc32
 
@@ -24,10 +26,15 @@ def read_entries(catalog: Catalog, group: int, low: int, high: int, max_bytes: i
         if low == high and state is not None and (entry := state.cached_entries.get(low)) is not None:
             return [entry]
         items = _locate_entries(catalog, group, low, high, max_bytes)
-    return [
-        item if isinstance(item, Entry) else read_entry_at(item, group, low + step)
-        for step, item in enumerate(items)
-    ]
+    entries: list[Entry] = []
+    for index, item in enumerate(items, low):
+        try:
+            entries.append(item if isinstance(item, Entry) else read_entry_at(catalog, item, group, index))
+        except DamagedRecord:
+            if not entries:
+                raise
+            break  # The caller gets the error when it continues with this entry.
+    return entries
 
 
 def _locate_entries(
@@ -53,8 +60,8 @@ def _locate_entries(
                 handle = catalog.open_segments.get(catalog.segments[span.segment])
             try:
                 offset, length = handle.index.locate(group, index)
-            except KeyError:  # the index was rebuilt after corruption and lacks this entry
-                raise DamagedRecord(group, index, handle.path, 0) from None
+            except (KeyError, struct.error):  # The index is corrupt too. No record is at offset 0.
+                offset = length = 0
             item = (handle, offset, length)
         total += length
         if items and total > max_bytes:
@@ -67,27 +74,34 @@ def _locate_entries(
     return items
 
 
-def read_entry_at(location: RecordLocation, group: int, index: int) -> Entry:
+def read_entry_at(catalog: Catalog, location: RecordLocation, group: int, index: int) -> Entry:
     """Read the entry at ``location``. Raise ``DamagedRecord`` if it is corrupt or a different record."""
-    header, payload = _read_record(location, group, index)
-    if header.type != fmt.ENTRY or header.group != group or header.index != index:
-        raise _report_damage(location[0], group, index, location[1])
-    return Entry(group, index, header.term, header.kind, payload)
+    record = read_record(location, fmt.ENTRY, group, index)
+    if record is None:
+        raise catalog.report_damage(group, index, location[0].path, location[1])
+    return Entry(group, index, record[0].term, record[0].kind, record[1])
 
 
-def _report_damage(handle: SegmentHandle, group: int, index: int, offset: int) -> DamagedRecord:
-    """Delete the index file, so that the next startup scans the segment for losses. Return the error."""
-    handle.path.with_suffix(".idx").unlink(missing_ok=True)
-    return DamagedRecord(group, index, handle.path, offset)
-
-
-def _read_record(location: RecordLocation, group: int, index: int) -> tuple[fmt.Header, bytes]:
+def read_record(
+    location: RecordLocation, type_: int, group: int, index: int
+) -> tuple[fmt.Header, bytes] | None:
+    """Return the record at ``location``, or None if it is unreadable, corrupt or not the expected one."""
     handle, offset, length = location
-    header = fmt.unpack_header(os.pread(handle.fd, fmt.HEADER_BYTES, offset), 0, handle.salt + offset)
-    payload = os.pread(handle.fd, length, offset + fmt.HEADER_BYTES)
-    if header is None or header.length != len(payload) or header.payload_crc != crc32(payload):
-        raise _report_damage(handle, group, index, offset)
-    return header, payload
+    try:
+        header = fmt.unpack_header(os.pread(handle.fd, fmt.HEADER_BYTES, offset), 0, handle.salt + offset)
+        if header is None or (header.type, header.group, header.index, header.length) != (
+            type_,
+            group,
+            index,
+            length,
+        ):
+            return None
+        payload = os.pread(handle.fd, length, offset + fmt.HEADER_BYTES)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return None
+    return (header, payload) if len(payload) == length and header.payload_crc == crc32(payload) else None
 
 
 def read_snapshot(catalog: Catalog, group: int) -> Snapshot:
@@ -100,13 +114,15 @@ def read_snapshot(catalog: Catalog, group: int) -> Snapshot:
             raise LookupError(f"the log has no snapshot of group {group}")
         location = state.snapshot
         handle = catalog.open_segments.get(catalog.segments[state.snapshot_segment])
-    return read_snapshot_at(handle, group, location)
+    return read_snapshot_at(catalog, handle, group, location)
 
 
-def read_snapshot_at(handle: SegmentHandle, group: int, location: SnapshotLocation) -> Snapshot:
+def read_snapshot_at(
+    catalog: Catalog, handle: SegmentHandle, group: int, location: SnapshotLocation
+) -> Snapshot:
     """Read the snapshot at ``location``. Raise ``DamagedRecord`` if it is corrupt or a different record."""
-    header, payload = _read_record((handle, location.offset, location.length), group, location.index)
-    if header.type != fmt.SNAPSHOT or header.group != group:
-        raise _report_damage(handle, group, location.index, location.offset)
-    keep_from, membership, state = fmt.unpack_snapshot(payload)
-    return Snapshot(group, header.index, header.term, membership, state, keep_from)
+    record = read_record((handle, location.offset, location.length), fmt.SNAPSHOT, group, location.index)
+    if record is None:
+        raise catalog.report_damage(group, location.index, handle.path, location.offset, location.term)
+    keep_from, membership, state = fmt.unpack_snapshot(record[1])
+    return Snapshot(group, location.index, location.term, membership, state, keep_from)

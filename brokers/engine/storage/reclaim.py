@@ -83,16 +83,15 @@ class Reclaimer:
     def _read_snapshot(self, group: GroupLog, to_delete: set[int]) -> Snapshot | None:
         """Return the snapshot to rewrite, or None if it is corrupt or its group was removed.
 
-        A corrupt snapshot pins its segment and possibly others, so ``to_delete`` is cleared and the selection
-        runs again.
+        Until it is repaired, a corrupt snapshot pins its segment and possibly others, so ``to_delete`` is cleared
+        and the selection runs again.
         """
         try:
             return read_snapshot(self._catalog, group.group)
         except DamagedRecord:
             with self._catalog.lock:
-                self._catalog.segments[group.snapshot_segment].is_lossy = True
                 to_delete.clear()
-                group.damaged_from, self._catalog.needs_reclaim = 1, True
+                self._catalog.needs_reclaim = True
         except LookupError:  # the group was removed in the meantime
             pass
         return None
@@ -146,10 +145,12 @@ class Reclaimer:
         is_repair_pending = lossy_numbers and any(
             group.damaged_from is not None for group in catalog.groups.values()
         )
+        pinned = {catalog.segment_of(fault) for fault in catalog.faults if fault.is_snapshot}
         candidates = {
             segment.number: segment
             for segment in catalog.segments.values()
             if segment.live_spans == 0
+            and segment not in pinned
             and segment.number != self._writer.active_segment_number
             and not (segment.is_lossy and is_repair_pending)
             and not (segment.repaired_groups and any(number < segment.number for number in lossy_numbers))

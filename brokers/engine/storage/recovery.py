@@ -3,7 +3,8 @@
 Segments are replayed in ascending order. A segment with a valid index file is not read; the others are scanned
 (``scan`` distinguishes a torn tail from corruption). Only the highest segment may have a torn tail, which is
 discarded. That segment also holds the latest segment list. An unlisted segment older than the newest listed one
-was about to be deleted, and is deleted now. A listed segment that is missing counts as corruption.
+was about to be deleted, and is deleted now. A segment that is missing or too short is extended with zeros, so
+that its records are damaged like any others and can be repaired.
 
 The recovered data is synced, and writing resumes in the same segment, because its preallocated space may be the
 only space left. After a clean shutdown or corruption, writing resumes in a new segment.
@@ -18,10 +19,13 @@ from __future__ import annotations
 
 import mmap
 import os
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from brokers.engine.core.raft.records import GroupImage, HardState, Snapshot
+from brokers.engine.core.raft.records import METADATA_GROUP, GroupImage, HardState, Snapshot
+from brokers.engine.storage import copies
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.catalog import Catalog
 from brokers.engine.storage.disk import Disk
@@ -29,9 +33,10 @@ from brokers.engine.storage.errors import DamagedRecord
 from brokers.engine.storage.files import TEMP_SUFFIX, clear_tail, remove_segments, seal_segment, write_sidecar
 from brokers.engine.storage.groups import GroupLog
 from brokers.engine.storage.losses import Damage, Losses
-from brokers.engine.storage.reading import read_snapshot
+from brokers.engine.storage.reading import read_entries, read_snapshot
+from brokers.engine.storage.repair import Repairer
 from brokers.engine.storage.reserve import Reserve
-from brokers.engine.storage.scan import ScanResult, scan
+from brokers.engine.storage.scan import Buffer, ScanResult, scan
 from brokers.engine.storage.segment import Segment, log_path, sidecar_path
 from brokers.engine.storage.sidecar import Sidecar
 from brokers.engine.storage.sync_marker import ZERO_POSITION, Position
@@ -59,24 +64,29 @@ class _LoadedSegment:
     index: Index
     losses: Losses
     listed_segments: list[int] | None
-    is_missing: bool = False
     is_unfinished: bool = False
 
 
-def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve) -> Recovered:
+def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve, synced: Position) -> Recovered:
     """Populate ``catalog`` from the log files, discard a torn tail and delete leftover files.
+
+    ``synced`` is the position in the node's sync marker.
 
     Raises:
         UnsupportedFormat: If a newer release wrote a segment. This is checked before any file is changed.
     """
-    numbers = sorted(int(path.stem) for path in folder.glob("*.log"))
+    # A segment's other files are deleted before it, so they prove that it must exist.
+    patterns = ("*.log", "*.idx", "*" + copies.SUFFIX)
+    numbers = sorted({int(path.stem) for pattern in patterns for path in folder.glob(pattern)})
     for number in numbers:
-        with log_path(folder, number).open("rb") as file:
-            fmt.unpack_segment_header(file.read(fmt.SEGMENT_HEADER_BYTES), log_path(folder, number))
+        fmt.read_segment_header(log_path(folder, number))
     for path in folder.glob("*" + TEMP_SUFFIX):
         disk.remove(path)
     result = Recovered(max(numbers, default=0))
-    loaded = {number: _load_segment(folder, number, numbers[-1], disk, result.damages) for number in numbers}
+    loaded = {
+        number: _load_segment(catalog, number, number == numbers[-1], disk, result.damages, synced)
+        for number in numbers
+    }
     listed_segments = loaded[numbers[-1]].listed_segments if numbers else None
     if listed_segments is not None:
         # A crash may occur between writing the list and deleting the files. An unlisted segment must be
@@ -90,7 +100,7 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve) -> Rec
         if stale:
             remove_segments(disk, folder, stale, reserve)
         for number in set(listed_segments) - set(numbers):
-            loaded[number] = _load_missing_segment(folder, number, result.damages)
+            loaded[number] = _load_lost_segment(folder, number, result.damages)
     if numbers:
         last = loaded[numbers[-1]]
         result.end = (numbers[-1], last.segment.size)
@@ -102,114 +112,105 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve) -> Rec
 
 
 def _load_segment(
-    folder: Path, number: int, highest: int, disk: Disk, damages: list[Damage]
+    catalog: Catalog, number: int, is_highest: bool, disk: Disk, damages: list[Damage], synced: Position
 ) -> _LoadedSegment:
+    folder = catalog.folder
     path = log_path(folder, number)
-    size = path.stat().st_size
-    with path.open("rb") as file:
-        header = fmt.unpack_segment_header(file.read(fmt.SEGMENT_HEADER_BYTES), path)
+    header = fmt.read_segment_header(path)
     sidecar = Sidecar.open(sidecar_path(folder, number), number)
     if sidecar is not None and header is not None and header[1] != sidecar.salt:
         sidecar = None  # stale index from before the segment was compacted
-    if sidecar is not None and sidecar.size == size:
+    salt = (
+        header[1] if header is not None else sidecar.salt if sidecar is not None else copies.read_salt(path)
+    )
+    if salt is None:
+        return _load_lost_segment(folder, number, damages)
+    if sidecar is not None:
         # An index file is written only after its segment is fully synced, so no scan is needed. Later
         # corruption is detected on read.
-        segment = Segment(number, path, sidecar.salt, size, None)
-        return _LoadedSegment(segment, sidecar, Losses(), sidecar.listed_segments)
-    if header is None and sidecar is None:
-        damages.append(
-            Damage(path, 0, size, None, "the whole segment: both copies of its header are corrupt")
+        _restore_size(catalog, disk, path, salt, sidecar.size, has_header=header is not None)
+        return _LoadedSegment(
+            Segment(number, path, salt, sidecar.size, None), sidecar, Losses(), sidecar.listed_segments
         )
-        losses = Losses()
-        losses.add_unknown_loss()
-        table = SegmentTable()
-        return _LoadedSegment(Segment(number, path, 0, size, table), table, losses, None)
-    salt = header[1] if header is not None else sidecar.salt if sidecar is not None else 0
+    record_copies = copies.read_copies(path, salt)
+    copied_end = max(
+        (offset + fmt.HEADER_BYTES + copy.header.length for offset, copy in record_copies.items()), default=0
+    )
+    _restore_size(catalog, disk, path, salt, copied_end, has_header=header is not None)
     # Only the segment that was active during a crash may end in mid-batch. In any other segment, that is
     # corruption.
-    is_last = number == highest and sidecar is None
-    scan_result = _scan_file(path, salt, is_last, disk)
-    damages.extend(scan_result.damages)
-    segment = Segment(number, path, salt, scan_result.end, scan_result.table)
-    is_unfinished = is_last and not scan_result.is_sealed and not scan_result.damages
-    loaded = _LoadedSegment(
-        segment,
-        scan_result.table,
-        scan_result.losses,
-        scan_result.table.listed_segments,
-        is_unfinished=is_unfinished,
+    result = _scan_file(path, salt, record_copies, is_highest, disk, synced[1] if synced[0] == number else 0)
+    damages.extend(result.damages)
+    if not result.is_intact:
+        catalog.mark_suspect(path)
+    return _LoadedSegment(
+        Segment(number, path, salt, result.end, result.table),
+        result.table,
+        result.losses,
+        result.table.listed_segments,
+        is_unfinished=is_highest and not result.is_sealed and result.is_intact,
     )
-    if sidecar is not None and sidecar.size > size:
-        _record_losses_past_end(sidecar, path, size, loaded, damages)
-    return loaded
 
 
-def _scan_file(path: Path, salt: int, is_last: bool, disk: Disk) -> ScanResult:
-    fd = disk.open(path, os.O_RDWR)
+def _restore_size(
+    catalog: Catalog, disk: Disk, path: Path, salt: int, size: int, *, has_header: bool
+) -> None:
+    """Restore the header and the minimum ``size`` of a segment that is missing, truncated or overwritten."""
+    if has_header and path.stat().st_size >= size:
+        return
+    catalog.mark_suspect(path)
+    fd = disk.open(path, os.O_RDWR | os.O_CREAT)
     try:
-        if os.fstat(fd).st_size == 0:
-            return scan(b"", path, salt, last=is_last)
-        with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as data:
-            scan_result = scan(data, path, salt, last=is_last)
-        for offset, header in scan_result.restored:
-            disk.write(fd, (header,), offset)
-        if is_last and not scan_result.is_sealed:
-            if not scan_result.damages:
-                # Also syncs the retained data: after a process crash it may be only in the page cache.
-                clear_tail(disk, fd, path, scan_result.end)
-                return scan_result
-            end = seal_segment(disk, fd, path, scan_result.end, salt)
-            return scan_result._replace(end=end)
-        if is_last or scan_result.restored:  # make the repairs durable before anything depends on them
-            disk.truncate(fd, scan_result.end)
-            disk.sync_all(fd, path)
-        return scan_result
+        disk.write(fd, (fmt.pack_segment_header(int(path.stem), salt),), 0)
+        disk.truncate(fd, max(size, os.fstat(fd).st_size))
+        disk.sync_all(fd, path)
     finally:
         disk.close(fd)
+    disk.sync_folder(path.parent)
 
 
-def _load_missing_segment(folder: Path, number: int, damages: list[Damage]) -> _LoadedSegment:
-    """Record the loss of a listed segment, using its index file, if any, to identify the lost records."""
+def _scan_file(
+    path: Path, salt: int, record_copies: dict[int, copies.RecordCopy], is_last: bool, disk: Disk, synced: int
+) -> ScanResult:
+    fd = disk.open(path, os.O_RDWR)
+    try:
+        with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as data:
+            result = scan(data, path, salt, record_copies, last=is_last, synced=synced)
+            missing_copies = list(_pack_missing_copies(data, salt, result, record_copies))
+        if is_last and result.is_sealed:
+            disk.truncate(fd, result.end)
+            disk.sync_all(fd, path)
+        elif is_last and result.is_intact:
+            # Also syncs the retained data: after a process crash it may be only in the page cache.
+            clear_tail(disk, fd, path, result.end)
+        elif is_last:
+            result = result._replace(end=seal_segment(disk, fd, path, result.end, salt))
+    finally:
+        disk.close(fd)
+    copies.append_copies(path, salt, missing_copies)
+    return result
+
+
+def _pack_missing_copies(
+    data: Buffer, salt: int, result: ScanResult, existing: dict[int, copies.RecordCopy]
+) -> Iterator[bytes]:
+    """Yield the items that the copy file lacks, because a crash prevented their write."""
+    for offset, header, is_intact in result.records:
+        if is_intact and offset not in existing:
+            start = offset + fmt.HEADER_BYTES
+            payload = b"" if header.type == fmt.BATCH else data[start : start + header.length]
+            if header.type == fmt.ENTRY:
+                payload = payload[: copies.copied_size(header.group, header.kind, payload)]
+            yield copies.pack_copy(offset, fmt.repack_header(header, salt + offset), payload)
+
+
+def _load_lost_segment(folder: Path, number: int, damages: list[Damage]) -> _LoadedSegment:
+    """Record the loss of a segment of which nothing is known, because its other files are gone too."""
     path = log_path(folder, number)
-    table = SegmentTable()
-    loaded = _LoadedSegment(Segment(number, path, 0, 0, table), table, Losses(), None, is_missing=True)
-    sidecar = Sidecar.open(sidecar_path(folder, number), number)
-    if sidecar is None:
-        damages.append(Damage(path, 0, 0, None, "the whole segment: the file is missing"))
-        loaded.losses.add_unknown_loss()
-    else:
-        _record_losses_past_end(sidecar, path, 0, loaded, damages)
-    return loaded
-
-
-def _record_losses_past_end(
-    sidecar: Sidecar, path: Path, size: int, loaded: _LoadedSegment, damages: list[Damage]
-) -> None:
-    """Mark as lost the records that the index file locates past the end of the segment."""
-    table = loaded.segment.table
-    if table is None:
-        return
-    for group in sidecar.groups():
-        summary = sidecar.summary(group)
-        if summary.is_removed and not table.mentions(group):
-            table.mark_removed(group)
-            loaded.losses.clear_group(group)
-        for first, last in summary.runs:
-            for index in range(first, last + 1):
-                offset, length = sidecar.locate(group, index)
-                if offset + fmt.HEADER_BYTES + length > size:
-                    table.add_lost_entry(group, index)
-                    loaded.losses.add_lost_entries(group, index, last)
-                    damages.append(Damage(path, offset, length, group, f"entries {index} to {last}"))
-                    break
-        if summary.hard_state is not None:
-            table.set_hard_state(group, *summary.hard_state)
-        location = summary.snapshot
-        if location is not None and location.offset + fmt.HEADER_BYTES + location.length > size:
-            loaded.losses.add_lost_snapshot(group, location.index)
-            damages.append(
-                Damage(path, location.offset, location.length, group, f"snapshot at {location.index}")
-            )
+    damages.append(Damage(path, 0, 0, None, "the whole segment: it is missing or has no valid header"))
+    table, losses = SegmentTable(), Losses()
+    losses.add_unknown_loss()
+    return _LoadedSegment(Segment(number, path, 0, 0, table), table, losses, None)
 
 
 def _replay(
@@ -227,7 +228,7 @@ def _replay(
             losses.apply_summary(summary)
             catalog.apply(segment, summary)
         losses.merge(item.losses)
-        segment.is_lossy = bool(item.losses) or item.is_missing
+        segment.is_lossy = bool(item.losses)
         # A lossy segment gets no index file, so that every startup scans it and detects the loss again.
         if segment.table is not None and not segment.is_lossy and not item.is_unfinished:
             if write_sidecar(disk, folder, segment, segment.table):
@@ -254,6 +255,25 @@ def _replay(
         if state.snapshot is not None and state.snapshot.keep_from > state.released_below:
             catalog.release(state, state.snapshot.keep_from)
     return gaps
+
+
+def restore_essential_records(catalog: Catalog, repairer: Repairer, state: GroupLog) -> None:
+    """Verify and repair the records that a node reads before it can ask its peers for copies.
+
+    These are the snapshot, the membership changes and the metadata after it. Without a local copy, the group counts
+    as damaged from that record on.
+    """
+    group, first = state.group, state.base[0] + 1
+    indexes = range(first, state.last + 1) if group == METADATA_GROUP else state.config_indexes
+    with suppress(LookupError, DamagedRecord):  # Reading registers the damage.
+        read_snapshot(catalog, group)
+    for index in indexes:
+        with suppress(LookupError, DamagedRecord):
+            if index >= first:
+                read_entries(catalog, group, index, index, 0)
+    for fault in repairer.repair_locally([fault for fault in catalog.faults if fault.group == group]):
+        if not fault.is_snapshot and fault.index < (state.damaged_from or fault.index + 1):
+            state.damaged_from, state.is_damage_logged = fault.index, False
 
 
 def build_image(catalog: Catalog, state: GroupLog) -> GroupImage:

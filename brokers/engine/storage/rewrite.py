@@ -16,6 +16,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from brokers.engine.storage import format as fmt
@@ -29,12 +30,13 @@ from brokers.engine.storage.batch import (
     snapshot_record,
 )
 from brokers.engine.storage.catalog import Catalog
+from brokers.engine.storage.copies import append_copies, copy_path, pack_batch_copies
 from brokers.engine.storage.disk import Disk
 from brokers.engine.storage.errors import LogFailed
 from brokers.engine.storage.files import TEMP_SUFFIX, seal_segment
 from brokers.engine.storage.groups import Extent
 from brokers.engine.storage.reading import read_entry_at, read_snapshot_at
-from brokers.engine.storage.segment import Segment, SegmentHandle, sidecar_path
+from brokers.engine.storage.segment import SUSPECT_SUFFIX, Segment, SegmentHandle, sidecar_path
 from brokers.engine.storage.sidecar import pack_sidecar
 from brokers.engine.storage.table import GroupSummary, SegmentTable
 from brokers.engine.storage.writer import Writer, WriteRequest
@@ -70,6 +72,7 @@ class SegmentRewriter:
         self._files = [
             (path.with_name(path.name + TEMP_SUFFIX), path) for path in (self._target.path, sidecar)
         ]
+        self._copy_file = copy_path(self._files[0][0])
         self._swap_done = threading.Event()
         self._is_swapped = False
 
@@ -86,7 +89,7 @@ class SegmentRewriter:
                 # durable.
                 self._writer.enqueue(WriteRequest([], 0, None, time.monotonic(), self._swap))
         except BaseException:
-            for path, _ in self._files:
+            for path in (self._copy_file, *(path for path, _ in self._files)):
                 path.unlink(missing_ok=True)
             raise
         while not self._swap_done.wait(0.1):
@@ -124,6 +127,7 @@ class SegmentRewriter:
     def _write_batch(self, fd: int, items: list[Item]) -> None:
         batch = frame_batch(items, self._size, self._salt)
         self._disk.write(fd, batch.buffers, self._size)
+        append_copies(self._files[0][0], self._salt, pack_batch_copies(batch))
         for location in batch.placed_items:
             index_item(self._table, location)
         self._size = batch.end
@@ -153,9 +157,9 @@ class SegmentRewriter:
             for first, last, handle in spans:
                 for index in range(first, last + 1):
                     offset, length = handle.index.locate(group, index)
-                    yield read_entry_at((handle, offset, length), group, index)
+                    yield read_entry_at(catalog, (handle, offset, length), group, index)
             if snapshot is not None and location is not None:
-                yield snapshot_record(read_snapshot_at(snapshot, group, location))
+                yield snapshot_record(read_snapshot_at(catalog, snapshot, group, location))
             if hard_state is not None:
                 yield hard_state_record(hard_state)
             if summary.is_repaired:
@@ -184,11 +188,16 @@ class SegmentRewriter:
             for path, final_path in self._files:
                 self._disk.rename(path, final_path)
             self._disk.sync_folder(self._folder)
+            copy_path(target.path).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):  # A full disk may have prevented the copies.
+                self._copy_file.rename(copy_path(target.path))
+            target.path.with_suffix(SUSPECT_SUFFIX).unlink(missing_ok=True)
             with catalog.lock:
                 self._update_catalog()
         else:
             for path, _ in self._files:
                 self._disk.remove(path)
+            self._copy_file.unlink(missing_ok=True)
         self._swap_done.set()
 
     def _update_catalog(self) -> None:
@@ -196,6 +205,7 @@ class SegmentRewriter:
         catalog, target, tables = self._catalog, self._target, self._table.tables
         target.salt, target.size, target.table, target.handle = self._salt, self._size, None, None
         catalog.open_segments.drop(target.number)
+        catalog.suspects.discard(target.number)
         for group, table in tables.items():
             state = catalog.groups.get(group)
             if state is not None and state.snapshot_segment in self._handles:

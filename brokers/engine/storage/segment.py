@@ -12,9 +12,13 @@ from collections import OrderedDict
 from pathlib import Path
 from weakref import WeakSet
 
+from brokers.engine.storage.copies import read_copies
 from brokers.engine.storage.scan import scan
 from brokers.engine.storage.sidecar import Sidecar
 from brokers.engine.storage.table import Index, SegmentTable
+
+SUSPECT_SUFFIX = ".suspect"
+"""Suffix of the empty file that marks a segment in which damage was found (see ``repair``)."""
 
 
 def log_path(folder: Path, number: int) -> Path:
@@ -67,7 +71,7 @@ class Segment:
         self.repaired_groups: set[int] = set()
         """Groups with a ``REPAIRED`` record in this segment."""
         self.is_lossy = False
-        """Whether records in this segment were lost to corruption."""
+        """Whether corruption has destroyed records of this segment that cannot be identified."""
 
     def create_handle(self, fd: int, index: Index) -> SegmentHandle:
         """Wrap ``fd`` in a handle that takes ownership of it, and track the handle in ``readers``."""
@@ -101,7 +105,8 @@ class OpenSegments:
             if sidecar is not None and sidecar.salt == segment.salt:
                 index = sidecar
             else:
-                scan_result = scan(segment.path.read_bytes(), segment.path, segment.salt, last=False)
+                copies = read_copies(segment.path, segment.salt)
+                scan_result = scan(segment.path.read_bytes(), segment.path, segment.salt, copies, last=False)
                 index = segment.table = scan_result.table
                 segment.is_lossy |= bool(scan_result.losses)
         fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)

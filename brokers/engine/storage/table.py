@@ -161,10 +161,6 @@ class SegmentTable:
     def add_entry(self, group: int, index: int, term: int, kind: int, offset: int, length: int) -> None:
         self._for_group(group).add_entry(index, term, kind, offset, length)
 
-    def add_lost_entry(self, group: int, index: int) -> None:
-        """Record a corrupt entry, which still replaces earlier entries at or above ``index``."""
-        self._for_group(group).trim(index)
-
     def truncate(self, group: int, index: int) -> None:
         """Discard the group's entries from ``index`` onward, in this segment and in older ones."""
         self._for_group(group).truncate(index)

@@ -18,8 +18,9 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from brokers.engine.storage import format as fmt
-from brokers.engine.storage.batch import Item, PlacedItem, frame_batch
+from brokers.engine.storage.batch import Batch, Item, frame_batch
 from brokers.engine.storage.catalog import Catalog, LogSettings
+from brokers.engine.storage.copies import append_copies, pack_batch_copies
 from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 from brokers.engine.storage.errors import LogClosed, LogFailed, LogFull
 from brokers.engine.storage.files import create_segment, remove_segments, seal_segment, write_sidecar
@@ -97,6 +98,9 @@ class Writer:
         self.sync_times = SyncTimes()
         self._reserve = reserve
         self._refill_at = 0.0
+        self._uncopied: list[Batch] = []
+        """Synced batches that the segment's copy file lacks. They are collected, to save system calls."""
+        self._copied_at = 0.0
         self._activate_segment(recovered.unfinished or self._create_segment())
         self.synced: Position = (self._segment.number, self._segment.size)
         """The position up to which the log is durable."""
@@ -250,7 +254,7 @@ class Writer:
             try:
                 if self._is_sealed or (self._segment.size + size > self._size_limit and self._table.tables):
                     self._roll_over()
-                placed, end = self._write(items)
+                written = self._write(items)
                 break
             except OSError as error:
                 if error.errno not in DISK_FULL_ERRNOS:
@@ -263,25 +267,34 @@ class Writer:
         # before the batch is reported as durable and before the next batch is written (see ``scan``).
         self._disk.sync(self._handle.fd, self._segment.path)
         self.sync_times.record(time.monotonic() - started)
-        self.synced = (self._segment.number, end)
+        self.synced = (self._segment.number, written.end)
         with self._lock:
             self.is_disk_full = self._reserve.is_incomplete
-            self._segment.size = end
-            self._catalog.on_batch_written(self._segment, self._table, placed)
+            self._segment.size = written.end
+            self._catalog.on_batch_written(self._segment, self._table, written.placed_items)
         self._is_sync_marked = False
         if token is not None:
             self._on_synced(token)
         for request in batch:
             if request.on_durable is not None:
                 request.on_durable()
+        self._uncopied.append(written)
+        if started - self._copied_at >= self._settings.sync_mark_delay_s:
+            self._write_copies()
+
+    def _write_copies(self) -> None:
+        items = [item for batch in self._uncopied for item in pack_batch_copies(batch)]
+        append_copies(self._segment.path, self._segment.salt, items)
+        self._uncopied, self._copied_at = [], time.monotonic()
 
     def _write_sync_mark(self) -> None:
         """Write an empty batch, which proves to recovery that all earlier batches were synced.
 
         Without it, corruption in the last batch would be mistaken for a torn tail and silently discarded.
         """
+        self._write_copies()
         try:
-            _, end = self._write([])
+            written = self._write([])
         except OSError as error:
             if error.errno not in DISK_FULL_ERRNOS:
                 raise
@@ -290,10 +303,12 @@ class Writer:
             return
         self._disk.sync(self._handle.fd, self._segment.path)
         with self._lock:
-            self._segment.size = end
+            self._segment.size = written.end
         self._is_sync_marked = True
+        self._uncopied.append(written)
+        self._write_copies()
 
-    def _write(self, items: list[Item]) -> tuple[list[PlacedItem], int]:
+    def _write(self, items: list[Item]) -> Batch:
         """Write a batch without syncing. If the disk is full, restore the file's size and re-raise."""
         start = self._segment.size
         batch = frame_batch(items, start, self._segment.salt)
@@ -307,7 +322,7 @@ class Writer:
             if error.errno in DISK_FULL_ERRNOS:
                 self._disk.truncate(self._handle.fd, max(start, self._allocated))
             raise
-        return batch.placed_items, batch.end
+        return batch
 
     def _wait_for_space(self, cause: OSError) -> None:
         """Wait for one retry interval. Raise ``LogFull`` if the log is closing."""
@@ -357,6 +372,7 @@ class Writer:
         if self._is_sealed:
             return
         segment = self._segment
+        self._write_copies()
         segment.size = seal_segment(self._disk, self._handle.fd, segment.path, segment.size, segment.salt)
         self._is_sealed = True
         # Write the index only after the segment is synced: recovery does not scan a segment with a valid
@@ -379,6 +395,7 @@ class Writer:
             for number in numbers:
                 segment = self._catalog.segments.pop(number)
                 self._catalog.open_segments.drop(number)
+                self._catalog.suspects.discard(number)
                 segment.handle = None
                 if segment.readers:
                     in_use.add(number)

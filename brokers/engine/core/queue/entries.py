@@ -14,10 +14,14 @@ from struct import Struct, pack, unpack_from
 from typing import NamedTuple, cast
 
 PUBLISH, SETTLE, RETURN, WATERMARK, DEAD, RETRY, JOURNAL, MOVE, CLOSE, KEYED, DELAYED_RETURN = range(1, 12)
+LOST = 0
+"""A tombstone: disk damage has destroyed the entry (see ``salvage``)."""
 GATE = 12
 """See ``gate_record``."""
 PUBLISH_KINDS = (PUBLISH, KEYED)
 """The entry kinds that publish messages."""
+BULK_KINDS = (*PUBLISH_KINDS, MOVE, JOURNAL)
+"""The entry kinds that hold messages or their traces. A state can be computed from their heads alone."""
 
 _stamp = Struct(">BQI")
 _batch = Struct(">QQIHI")
@@ -44,6 +48,13 @@ BATCH_OFFSET = _stamp.size
 TABLE_OFFSET = _stamp.size + _batch.size
 HIGH_PRIORITY_FLAG = 0x0002
 """Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
+
+
+class EntryLost(LookupError):
+    """The entry at a log index is a tombstone. Its messages were settled."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__(f"the settled messages in log entry {index} were lost to disk damage")
 
 
 class SettleOutcome(IntEnum):

@@ -75,6 +75,10 @@ class MovedMessages:
         """Yield the ranges of rewritten messages grouped by log entry, oldest entry first."""
         return (list(moved_runs.values()) for moved_runs in self._entries.values())
 
+    def in_entry(self, entry: int) -> Iterable[MovedRun]:
+        """Return the ranges of rewritten messages in the log entry at index ``entry``."""
+        return self._entries.get(entry, {}).values()
+
     def runs(self, first: int, end: int) -> Iterator[Run]:
         """Yield the position ranges of rewritten messages within [first, end)."""
         start = max(0, self._count_before(first + 1) - 1)

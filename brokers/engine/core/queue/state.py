@@ -264,6 +264,8 @@ class QueueState:
         if kind == entries.CLOSE:
             self.closed = entries.decode_close(payload)
             return Closed(self.closed)
+        if kind == entries.LOST:
+            raise entries.EntryLost(index)
         raise ValueError(f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?")
 
     def _publish(self, index: int, payload: bytes) -> Enqueued | OutOfOrder:

@@ -13,12 +13,14 @@ A node has thousands of groups that share one log on disk, so this implementatio
   (``NodeContext.send_durable``). A leader replicates entries while it writes them (thesis 10.2.1), and counts
   itself toward the quorum only once they are durable.
 - Under load, a follower that the quorum does not need gets its entries once per tick (``broadcast_append``).
-- A member whose disk has lost data neither votes nor campaigns until a leader has repaired its log.
+- A member whose disk has lost data neither votes nor campaigns until a leader has repaired its log. An entry whose
+  payload is damaged is not such a loss: its index and term are known, and the driver repairs it from any member.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from brokers.engine.core.raft.install import SnapshotReceiver, SnapshotSender
 from brokers.engine.core.raft.log import LogIndex, clip, merge
@@ -38,7 +40,15 @@ from brokers.engine.core.raft.messages import (
 )
 from brokers.engine.core.raft.node_context import InstallDone, NodeContext, RepairDone, Timer
 from brokers.engine.core.raft.peers import Peer, Progress, ProgressState
-from brokers.engine.core.raft.records import KIND_CONFIG, KIND_NOOP, Entry, GroupImage, HardState, Snapshot
+from brokers.engine.core.raft.records import (
+    KIND_CONFIG,
+    KIND_NOOP,
+    Entry,
+    GroupImage,
+    HardState,
+    Snapshot,
+    UnreadableRecord,
+)
 from brokers.engine.core.raft.types import (
     ChangeRefused,
     FollowerStatus,
@@ -73,6 +83,7 @@ class Group:
         "fast_election",
         "id",
         "installing",
+        "is_abstaining",
         "last_applied",
         "leader",
         "log",
@@ -136,6 +147,8 @@ class Group:
         """Number of campaigns since a leader was last known."""
         self.fast_election = False
         """True if the leader is probably gone, so that a short election timeout applies."""
+        self.is_abstaining = False
+        """True while this member must not campaign, because it could not send its log to the others."""
         self.yield_count = 0
         """Number of times this member has yielded to another pre-candidate since a leader was last known."""
 
@@ -227,7 +240,7 @@ class Group:
         could be elected by a former member that uses the same one.
         """
         is_complete = not self.damaged and not self.installing and self.log.last >= self.required_index
-        return is_complete and self.context.me in self.membership.voters
+        return is_complete and not self.is_abstaining and self.context.me in self.membership.voters
 
     @property
     def has_live_leader(self) -> bool:
@@ -525,6 +538,16 @@ class Group:
             self.schedule_commit_update(progress)
 
     def _send_missing_entries(self, progress: Progress, has_priority: bool) -> None:
+        try:  # noqa: SIM105  # ``suppress`` is too slow for the per-message path
+            self._send_within_limits(progress, has_priority)
+        except UnreadableRecord:
+            pass  # The driver repairs the record, and then calls ``Multi.resume_replication``.
+        context, key = self.context, (self.id, progress.node)
+        if key not in context.awaiting_response and progress.is_awaiting_response:
+            context.awaiting_response[key] = progress
+            progress.last_active_at = context.now
+
+    def _send_within_limits(self, progress: Progress, has_priority: bool) -> None:
         settings = self.context.settings
         if progress.state is _SNAPSHOT:
             self._send_snapshot(progress, has_priority)
@@ -545,10 +568,6 @@ class Group:
             # The entries that the follower needs have been compacted away (7).
             if not self._maybe_send_append(progress):
                 self._offer_snapshot(progress)
-        context, key = self.context, (self.id, progress.node)
-        if key not in context.awaiting_response and progress.is_awaiting_response:
-            context.awaiting_response[key] = progress
-            progress.last_active_at = context.now
 
     def _send_commit_notice(self, progress: Progress) -> None:
         """Announce the commit index without asking for a response. The next heartbeat makes up for a loss."""
@@ -685,7 +704,8 @@ class Group:
         if progress.state is _SNAPSHOT:
             return
         if not message.match_index:  # It has no state, and our log alone cannot rebuild it.
-            self._offer_snapshot(progress)
+            with suppress(UnreadableRecord):  # The probe is repeated until the snapshot is repaired.
+                self._offer_snapshot(progress)
             return
         # Ignore stale rejections: of an index that is known to match, or of anything but the current probe.
         if message.match_index <= progress.match_index:
@@ -974,12 +994,11 @@ class Group:
 
     def _offer_snapshot(self, progress: Progress) -> None:
         context = self.context
+        snapshot = context.reader.snapshot(self.id)
         progress.become_probe(progress.next_index)
         progress.state = _SNAPSHOT
         context.transfer_count += 1
-        progress.sender = SnapshotSender(
-            context.reader.snapshot(self.id), context.transfer_count, context.now
-        )
+        progress.sender = SnapshotSender(snapshot, context.transfer_count, context.now)
         self._send_snapshot(progress)
 
     def _send_snapshot(self, progress: Progress, has_priority: bool = False) -> None:
@@ -1336,6 +1355,13 @@ class Group:
         else:
             # The repair starts with an append, and an idle leader sends none. It answers a pre-vote with one.
             self.context.send(self.leader, PreVote(self.id, self.term + 1, self.log.last, self.log.last_term))
+
+    def abstain(self, is_abstaining: bool) -> None:
+        """Stop leading and campaigning, or allow it again. The member continues to vote."""
+        if is_abstaining != self.is_abstaining:
+            self.is_abstaining = is_abstaining
+            if self.role is Role.LEADER or not self.leader:
+                self.become_follower(self.term, 0)
 
     def _check_repair(self) -> None:
         """End the repair once the log again has every entry that it may have acknowledged.

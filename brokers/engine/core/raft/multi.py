@@ -70,9 +70,16 @@ class Multi:
 
         Ignore an unknown one.
         """
-        member = self._groups.pop(group, None)
-        if member is None:
-            return
+        if group in self._groups:
+            self._context.record(self._unload(group), Removed(group))
+
+    def replace_group(self, image: GroupImage) -> None:
+        """Restart a group from ``image``, after the driver has rewritten its log outside Raft."""
+        self._unload(image.group)
+        self.add_group(image)
+
+    def _unload(self, group: int) -> Group:
+        member = self._groups.pop(group)
         context = self._context
         member.leave_role()
         member.forget_members()
@@ -81,7 +88,7 @@ class Multi:
         context.dirty_groups.pop(group, None)
         self._elections.forget(group)
         context.forget(group)
-        context.record(member, Removed(group))
+        return member
 
     @property
     def groups(self) -> tuple[int, ...]:
@@ -92,6 +99,11 @@ class Multi:
     def damaged_count(self) -> int:
         """The number of groups that do not vote because their logs may have lost acknowledged data."""
         return sum(group.damaged for group in self._groups.values())
+
+    @property
+    def damaged_groups(self) -> list[int]:
+        """The groups that ``damaged_count`` counts."""
+        return [group.id for group in self._groups.values() if group.damaged]
 
     @property
     def learner_groups(self) -> list[int]:
@@ -318,10 +330,13 @@ class Multi:
         for group in self._groups.values():
             group.mark_damaged()
 
-    def accept_damaged_log(self, group: int) -> None:
-        """Use the remaining log of ``group`` as it is, because no other node can repair it."""
-        self._groups[group].on_repaired()
-        self._groups[group].accept_loss()
+    def abstain(self, group: int, is_abstaining: bool) -> None:
+        """See ``Group.abstain``."""
+        self._groups[group].abstain(is_abstaining)
+
+    def resume_replication(self, group: int) -> None:
+        """Send the records of ``group`` that could not be read before their repair."""
+        self._context.mark_dirty(self._groups[group])
 
     def persisted(self, token: int, now: float) -> None:
         """Record that the disk write batches up to number ``token`` are durable. Token 0 has no effect."""

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+METADATA_GROUP = 0
+"""The Raft group that replicates the metadata. Every other group replicates a queue."""
+
 KIND_NOOP = 0
 """The empty entry with which a leader starts its term."""
 KIND_CONFIG = 1
@@ -87,6 +90,10 @@ class GroupImage(NamedTuple):
     configs: tuple[int, ...] | None = None
 
 
+class UnreadableRecord(Exception):
+    """An entry or snapshot is in the log, but its payload is damaged. It may be readable again after a repair."""
+
+
 class LogReader(Protocol):
     """Read access to the entries of all groups on a node, including entries that are not synced yet."""
 
@@ -97,6 +104,7 @@ class LogReader(Protocol):
 
         Raises:
             LookupError: If ``low`` is not in the log.
+            UnreadableRecord: If entry ``low`` is damaged.
         """
 
 
@@ -108,4 +116,5 @@ class SnapshotReader(LogReader, Protocol):
 
         Raises:
             LookupError: If there is none.
+            UnreadableRecord: If it is damaged.
         """

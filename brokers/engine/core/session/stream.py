@@ -22,6 +22,7 @@ from brokers.engine.core.queue.arguments import STREAM, parse_age
 from brokers.engine.core.queue.consumers import WINDOW_BYTES, ConsumerKey
 from brokers.engine.core.queue.entries import EntryMessages
 from brokers.engine.core.queue.state import QueueState
+from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.expiry_and_limits import ExpiryAndLimits
 
@@ -232,9 +233,14 @@ class Readers:
             first = reader.position
             entry, base, count = state.index.find(first)
             end = min(base + count, first + reader.credit)
-            ends, data = entries.map_headers(
-                first, *self._read(entry).view(first - base, end - base), _with_offset
-            )
+            try:
+                messages = self._read(entry)
+            except entries.EntryLost:
+                reader.position = base + count
+                continue
+            except UnreadableRecord:
+                break  # The leader runs again after the repair.
+            ends, data = entries.map_headers(first, *messages.view(first - base, end - base), _with_offset)
             pieces.append((first, False, ends, data))
             size += len(data)
             reader.position = end
@@ -247,6 +253,14 @@ class Readers:
 def _with_offset(position: int, header: bytes) -> bytes:
     """Return ``header`` with the message's position in ``x-stream-offset``."""
     return rewrite_header(header, {OFFSET_ARGUMENT: encode_long_field(OFFSET_ARGUMENT, position)})
+
+
+def _may_be_after(read: Callable[[int], EntryMessages], entry: int, stamp: int) -> bool:
+    """Return whether the entry was published at or after ``stamp``, or its time is lost."""
+    try:
+        return read(entry).stamp >= stamp
+    except (entries.EntryLost, UnreadableRecord):
+        return True
 
 
 def position_at(state: QueueState, read: Callable[[int], EntryMessages], stamp: int, first: int) -> int:
@@ -265,13 +279,13 @@ def position_at(state: QueueState, read: Callable[[int], EntryMessages], stamp: 
         high = high if following is None else max(low, following.position)
     while low < high:
         entry, base, size = state.index.find((low + high) // 2)
-        if read(entry).stamp >= earliest:
+        if _may_be_after(read, entry, earliest):
             high = max(low, base)
         else:
             low = min(high, base + size)
     while low < state.next_position:
         entry, base, size = state.index.find(low)
-        if read(entry).stamp >= stamp:
+        if _may_be_after(read, entry, stamp):
             break
         low = base + size
     return low

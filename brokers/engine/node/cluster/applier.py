@@ -8,12 +8,12 @@ from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata import commands, events
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import NodeInfo
-from brokers.engine.core.raft.records import KIND_DATA, Entry, Snapshot
+from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry, Snapshot
 from brokers.engine.core.raft.types import Role, RoleChange
 from brokers.engine.node.cluster.directory import Directory
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.membership import Memberships
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP, MetadataService
+from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.snapshots import Snapshots
 from brokers.engine.node.listeners.broker import NodeBroker

@@ -13,8 +13,8 @@ from brokers.engine.core.metadata.placement import (
     plan_rebalance,
 )
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.environment import int_setting
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata

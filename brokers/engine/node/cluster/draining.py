@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from brokers.engine.control.rows import DrainStatus, Row, row_of
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.core.raft.types import ChangeRefused, Status
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata

@@ -8,8 +8,8 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.lease import LEASE_S, TopologyLease
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.environment import int_setting
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection

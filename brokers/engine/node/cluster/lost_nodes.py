@@ -14,7 +14,7 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import Destination, NodeInfo, ResourceKind
 from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 
 if TYPE_CHECKING:
     from brokers.engine.core.lease import TopologyLease

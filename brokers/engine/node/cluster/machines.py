@@ -33,6 +33,7 @@ from brokers.engine.control.protocol import JOIN_SECRET, ControlError, auth_fail
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.placement import group_size, improve_spread, requested_group_size
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.credentials import Credential
 from brokers.engine.hosts import host_and_port
 from brokers.engine.management.forced_recovery import has_majority, most_complete, survivors_by_group
@@ -44,7 +45,6 @@ from brokers.engine.node.cluster.admissions import (
     replaced_nodes,
 )
 from brokers.engine.node.cluster.discovery import record_removals
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.peers import JSON, Peers
 from brokers.engine.node.cluster.rpc import Api, Calls, Committer
 from brokers.engine.node_names import name_for_host, numbered_name

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.raft.records import KIND_DATA
+from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP
 from brokers.engine.core.raft.types import ChangeRefused, Membership, Status
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP, MetadataService
+from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.cluster.peers import FORMAT, Peers
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from brokers.engine.core.lease import MAX_TRANSIT_S, LogStatus, TopologyLease
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.peers import COMMAND, METADATA, Peers
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.scheduler import Scheduler

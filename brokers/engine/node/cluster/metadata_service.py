@@ -17,7 +17,6 @@ from brokers.engine.core.metadata.state_machine import Metadata, Result
 
 _log = logging.getLogger(__name__)
 
-METADATA_GROUP = 0
 RESEND_INTERVAL_S = 1.0
 """An unanswered command is resent at this interval, because its leader may have been deposed."""
 

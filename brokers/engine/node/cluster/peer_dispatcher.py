@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from brokers.engine.core.lease import TopologyLease
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.directory import Directory
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.metadata_forwarder import MetadataForwarder
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.peers import (
     COMMAND,
     DELIVERY,

@@ -6,7 +6,8 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -23,9 +24,16 @@ from brokers.engine.core.raft.messages import (
     encode,
 )
 from brokers.engine.core.raft.multi import Multi
-from brokers.engine.core.raft.records import Entry, GroupImage, Snapshot
+from brokers.engine.core.raft.records import (
+    METADATA_GROUP,
+    Entry,
+    GroupImage,
+    HardState,
+    Record,
+    Snapshot,
+    UnreadableRecord,
+)
 from brokers.engine.core.raft.types import Membership, Role, RoleChange, Settings
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.peers import RAFT, Peers
 from brokers.engine.node.cluster.sync_waiter import SyncWaiter
 from brokers.engine.storage.catalog import LogSettings
@@ -94,7 +102,12 @@ class Replication:
             on_synced=self._synced_in_thread,
             on_failure=self._failed_in_thread,
             disk=Disk(),
+            synced=self._previous_sync[1],
         )
+        for damage in self.log.damages:
+            _log.warning(
+                "the log has lost %s in %s at byte %d", damage.description, damage.path, damage.offset
+            )
         self.is_incomplete = any(damage.group is None for damage in self.log.damages) or any(
             image.group == METADATA_GROUP and image.damaged is not None for image in self.images
         )
@@ -118,6 +131,11 @@ class Replication:
 
         No client waits for them, and a batch costs little more than one entry.
         """
+        self._stalled: dict[int, tuple[int, int]] = {}
+        """Committed entries that cannot be applied until the first of them is repaired."""
+        self._stand_ins: dict[int, dict[int, Entry]] = {}
+        """The entries to apply in place of lost ones, by group and index."""
+        self.frozen_groups: set[int] = set()
         self._pending_release: dict[int, int] = {}
         """The index below which each group's log can be released, once a follower that is catching up no
         longer needs it.
@@ -196,16 +214,73 @@ class Replication:
         snapshot = self.multi.add_group(image, founders)
         self._highest_group = max(self._highest_group, image.group)
         if self._is_single_node:
-            self.multi.accept_damaged_log(image.group)
+            self.multi.accept_loss(image.group, self._loop.time())
         for peer, message in self._early_messages.pop(image.group, ()):
             self.multi.receive(peer, message, self._loop.time())
         return snapshot
 
     def remove_group(self, group: int) -> None:
         """Remove a group and its unapplied entries. It can be added again later with an empty log."""
-        self._unapplied.pop(group, None)
-        self._deferred.pop(group, None)
+        self._forget_unapplied(group)
         self.multi.remove_group(group)
+
+    def _forget_unapplied(self, group: int) -> None:
+        for table in (self._unapplied, self._deferred, self._stalled, self._stand_ins):
+            table.pop(group, None)
+
+    def stalled_at(self, group: int) -> int | None:
+        """Return the index of the damaged entry at which applying has stopped, or None."""
+        return self._stalled[group][0] if group in self._stalled else None
+
+    def add_stand_in(self, entry: Entry) -> None:
+        """Apply ``entry`` in place of the lost one with its index and term, once that is committed."""
+        self._stand_ins.setdefault(entry.group, {})[entry.index] = entry
+
+    def resume_stalled(self) -> None:
+        """Try again to apply the entries that were damaged."""
+        while self._stalled:
+            group, (low, high) = self._stalled.popitem()
+            self._queue_for_apply(group, low, high)
+
+    @contextmanager
+    def freeze(self, group: int) -> Iterator[None]:
+        """Keep Raft from appending entries to ``group``, so that the caller can rewrite its log."""
+        self.frozen_groups.add(group)
+        self.multi.abstain(group, True)
+        try:
+            yield
+        finally:
+            self.frozen_groups.remove(group)
+            if self.multi.has(group):
+                self.multi.abstain(group, False)
+            self._wake()
+
+    def append_unreplicated(self, records: Sequence[Record]) -> None:
+        """Append records of a frozen group to the log, without Raft."""
+        self.log.append(records, self._token)
+
+    async def wait_until_durable(self) -> None:
+        """Wait until all records that were appended so far are durable."""
+        done = asyncio.Event()
+
+        def on_durable() -> None:
+            self._loop.call_soon_threadsafe(done.set)
+
+        self.log.mark_damaged((), on_durable)
+        await done.wait()
+
+    def replace_log(self, snapshot: Snapshot) -> None:
+        """Restart a frozen group from ``snapshot``, whose entries are durable, and release all earlier ones."""
+        group = snapshot.group
+        hard_state, terms = HardState(group, snapshot.term, self._me), [(snapshot.keep_from, snapshot.term)]
+        self.append_unreplicated([hard_state, snapshot])
+        self.log.mark_repaired(group)
+        self.log.release(group, snapshot.keep_from)
+        self._forget_unapplied(group)
+        self._pending_release.pop(group, None)
+        self.multi.replace_group(
+            GroupImage(group, hard_state, snapshot, snapshot.keep_from, snapshot.index, terms, None, ())
+        )
 
     def reportable_position(self) -> Position:
         """Return the synced log position that may be reported to peers.
@@ -243,6 +318,11 @@ class Replication:
     def _mark_log_outdated(self, boot: int, position: Position) -> None:
         """Stop voting until the replicas are repaired: the log lacks writes of the earlier process ``boot``."""
         if self._is_single_node:
+            _log.error(
+                "this node's log is older than the one that it wrote last (was the disk restored?): it ends before "
+                "log position %s. Messages that were confirmed after that are lost",
+                position,
+            )
             return
         groups: tuple[int, ...] = ()
         if not self._is_outdated:  # one repair covers the writes of all earlier processes
@@ -280,7 +360,8 @@ class Replication:
             if len(self._early_messages) < MAX_EARLY_GROUPS:
                 self._early_messages.setdefault(group, []).append((peer, message))
             return
-        self.multi.receive(peer, message, self._loop.time())
+        if group not in self.frozen_groups:
+            self.multi.receive(peer, message, self._loop.time())
 
     def tick(self, now: float) -> None:
         """Advance the election and heartbeat timers, and queue the deferred entries for applying."""
@@ -314,13 +395,17 @@ class Replication:
                 self._queue_for_apply(change.group, *self._deferred.pop(change.group))
             state_machines.on_role(change)
         for snapshot in ready.installed:
-            self._unapplied.pop(snapshot.group, None)  # The snapshot supersedes the unapplied entries.
-            self._deferred.pop(snapshot.group, None)
+            self._forget_unapplied(snapshot.group)  # The snapshot supersedes them.
             state_machines.on_installed(snapshot)
             self._pending_release[snapshot.group] = snapshot.keep_from
             self._release(snapshot.group)
         for group, low, high in ready.committed:
-            if group == METADATA_GROUP or self.multi.is_leader(group) or group in self._unapplied:
+            if (
+                group == METADATA_GROUP
+                or self.multi.is_leader(group)
+                or group in self._unapplied
+                or group in self._stalled
+            ):
                 self._queue_for_apply(group, low, high)
             else:
                 self._deferred[group] = (self._deferred.get(group, (low, 0))[0], high)
@@ -344,7 +429,8 @@ class Replication:
             self._sync_waiter.wait(size)
 
     def _queue_for_apply(self, group: int, low: int, high: int) -> None:
-        self._unapplied[group] = (self._unapplied.get(group, (low, 0))[0], high)
+        table = self._stalled if group in self._stalled else self._unapplied
+        table[group] = (table.get(group, (low, 0))[0], high)
 
     def _apply(self, state_machines: StateMachines, deadline: float) -> None:
         """Apply committed entries, the metadata first."""
@@ -357,7 +443,14 @@ class Replication:
     def _apply_group(self, group: int, state_machines: StateMachines, deadline: float) -> None:
         low, high = self._unapplied.pop(group)
         while low <= high and self.multi.has(group):  # An earlier entry may have removed the group.
-            entries = self.log.read(group, low, high, APPLY_BATCH_BYTES)
+            try:
+                entries = self.log.read(group, low, high, APPLY_BATCH_BYTES)
+            except UnreadableRecord:
+                stand_in = self._stand_ins.get(group, {}).pop(low, None)
+                if stand_in is None or stand_in.term != self.log.term_at(group, low):
+                    self._stalled[group] = low, high
+                    return
+                entries = [stand_in]
             state_machines.on_entries(group, entries)
             low = entries[-1].index + 1
             if low <= high and time.monotonic() >= deadline:

@@ -32,6 +32,7 @@ from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.state_machine import Metadata, Result
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
+from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.management.internal_vhost import check_call
 from brokers.engine.node.cluster.peers import JSON, Peers
@@ -103,6 +104,8 @@ class Calls:
             return await handler(params)
         except AmqpError as error:
             raise to_control_error(error, protocol.BAD_PARAMS) from error
+        except UnreadableRecord as error:
+            raise protocol.conflict(str(error)) from error
 
     async def call_node(
         self, node: int, method: str, params: Params, timeout_s: float = CALL_TIMEOUT_S

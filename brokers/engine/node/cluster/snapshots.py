@@ -12,7 +12,7 @@ import logging
 import time
 
 from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.queues.manager import Queues
 from brokers.engine.node.queues.replicas import DurableReplica
@@ -72,9 +72,7 @@ class Snapshots:
         self._replication.release()
         interval = max(METADATA_SNAPSHOT_ENTRIES, len(self._metadata.state.by_group) // 2)
         if self._metadata_index - (self._metadata_snapshot or 0) >= interval:
-            self._metadata_snapshot = self._metadata_index
-            dump = self._metadata.snapshot()
-            self._replication.snapshot(METADATA_GROUP, self._metadata_index, dump, self._metadata_index + 1)
+            self.take_now(METADATA_GROUP)
         segment = self._replication.log.synced[0]
         if segment != self._segment:
             # Otherwise the node has just started, and the segment is not actually new.
@@ -98,6 +96,17 @@ class Snapshots:
                     pending[group] = now
             if time.monotonic() >= deadline:
                 return
+
+    def take_now(self, group: int) -> None:
+        """Take a snapshot of ``group`` even if it has no new entries, unless its state may be wrong."""
+        replica, fences = self._queues.replicas.get(group), self._queues.fences
+        if group == METADATA_GROUP:
+            self._metadata_snapshot = self._metadata_index
+            dump = self._metadata.snapshot()
+            self._replication.snapshot(METADATA_GROUP, self._metadata_index, dump, self._metadata_index + 1)
+        elif isinstance(replica, DurableReplica) and fences.can_apply(group):
+            with fences.guard(group):
+                self._take_snapshot(replica, time.monotonic())
 
     def _take_snapshot(self, replica: DurableReplica, now: float) -> None:
         state = replica.state
@@ -167,9 +176,11 @@ class Compaction:
     def run(self) -> None:
         """Rewrite the mostly obsolete log segments and merge adjacent small ones.
 
-        Damaged segments are left unchanged.
+        Rewriting a segment whose live records are repaired also removes all other damage from it.
         """
         try:
+            for segment in () if self._storage.fault_count else self._storage.segments(only_suspect=True):
+                self._compact(segment.number)
             for number in self._storage.compactor.find_sparse_segments(MAX_LIVE_FRACTION):
                 self._compact(number)
             short = self._storage.compactor.find_small_segments(MERGE_SEGMENT_COUNT)

@@ -10,9 +10,10 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import NodeInfo
 from brokers.engine.core.queue.state import QueueState
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.membership import Memberships, initial_metadata_membership
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP, MetadataService
+from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.cluster.peers import TICK_S
 from brokers.engine.node.cluster.provisioning import DefaultAccess
 from brokers.engine.node.cluster.replication import Replication

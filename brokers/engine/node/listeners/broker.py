@@ -44,6 +44,7 @@ from brokers.engine.core.metadata.state_machine import Metadata, Result
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DEFAULT_EXCHANGE, QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.queue.arguments import QUEUE_TYPES
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.core.routing.budget import WorkBudget
 from brokers.engine.core.routing.consistent_hash import lazy_headers
 from brokers.engine.core.routing.delayed import get_delay_ms
@@ -55,7 +56,7 @@ from brokers.engine.core.session.stream import check_reader
 from brokers.engine.credentials import Keyring
 from brokers.engine.environment import bool_setting, choice_setting
 from brokers.engine.node.cluster.lost_nodes import depends_on_absent_node
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP, MetadataService
+from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.listeners.client_activity import ClientActivity
 from brokers.engine.node.listeners.counters import Counters
 from brokers.engine.node.listeners.direct_reply_to import (

@@ -7,7 +7,10 @@ entries, serve the queue or take snapshots, so its log and last snapshot stay in
 read them. If it is elected, it transfers leadership to an unfenced replica (``draining.py``). Restarting the
 node lifts the fence.
 
-Faults in the log, in consensus or in the metadata do not belong to one queue and stop the node.
+A replica that needs a damaged record is fenced too (``repairs``). Its state is correct, so it continues to apply
+entries as far as it can, and the fence is lifted after the repair.
+
+Other faults in the log, in consensus or in the metadata do not belong to one queue and stop the node.
 """
 
 from __future__ import annotations
@@ -68,6 +71,10 @@ class Fences:
     def __init__(self, me: int, on_fault: Callable[[int, Exception], None]) -> None:
         self.local: dict[int, str] = {}
         """The fault of each fenced replica on this node, by group."""
+        self.damaged: set[int] = set()
+        """The replicas in ``local`` that are fenced only because of a damaged record."""
+        self.replaceable: set[int] = set()
+        """The replicas in ``local`` that a healthy leader should replace (see ``scrub``)."""
         self._me = me
         self._on_fault = on_fault
         self._remote: dict[int, dict[int, str]] = {}
@@ -86,16 +93,25 @@ class Fences:
         self._faults[group] = count, now
         return count < MAX_LEADER_FAULTS
 
-    def fence(self, group: int, error: Exception) -> None:
-        """Fence this node's replica after ``error``: from now on it only stores entries and votes."""
-        self.local[group] = f"{type(error).__name__}: {error}".encode("ascii", "backslashreplace").decode()[
-            :MAX_FAULT_LENGTH
-        ]
+    def fence(self, group: int, fault: str, *, is_damage: bool = False, is_replaceable: bool = False) -> None:
+        """Fence this node's replica because of ``fault``: from now on it only stores entries and votes."""
+        self.lift(group)
+        self.local[group] = fault.encode("ascii", "backslashreplace").decode()[:MAX_FAULT_LENGTH]
+        if is_damage:
+            self.damaged.add(group)
+        if is_replaceable:
+            self.replaceable.add(group)
+
+    def can_apply(self, group: int) -> bool:
+        """Return whether the state of this node's replica is correct, so that it may apply entries."""
+        return group not in self.local or group in self.damaged
 
     def lift(self, group: int) -> None:
-        """Clear the fenced state and the error count of a replica that was reset or removed."""
+        """Clear the fenced state and the error count of a replica that was reset, repaired or removed."""
         self.local.pop(group, None)
         self._faults.pop(group, None)
+        self.damaged.discard(group)
+        self.replaceable.discard(group)
 
     def on_peer_report(self, node: int, fenced: dict[str, str]) -> None:
         self._remote[node] = {int(group): fault for group, fault in fenced.items()}

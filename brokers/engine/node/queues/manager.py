@@ -21,9 +21,10 @@ from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.peer_stream import Loopback
 from brokers.engine.core.queue.deduplication import DeduplicationRule
+from brokers.engine.core.queue.entries import EntryLost
 from brokers.engine.core.queue.settings import QueueSettings
 from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.raft.records import KIND_NOOP, Entry, Snapshot
+from brokers.engine.core.raft.records import KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.engine.core.raft.types import Role, RoleChange
 from brokers.engine.core.routing.taps import ExchangeTaps
 from brokers.engine.core.session import messages as m
@@ -519,7 +520,7 @@ class Queues:
         if group not in self.unsnapshotted:
             self.unsnapshotted[group] = now
         for entry in entries:
-            if group in self.fences.local:
+            if group in self.fences.local and not self.fences.can_apply(group):
                 return
             try:
                 replica.apply_entry(entry)
@@ -717,6 +718,13 @@ class Queues:
         """
         replica = self.replicas.get(group)
         applying = replica is not None and replica.is_applying
+        if replica is not None and isinstance(error, UnreadableRecord):
+            self._suspend(replica)  # ``repairs`` repairs the record or fences the replica.
+            return
+        if applying and isinstance(error, EntryLost):
+            _log.warning("the replica of %s needs a snapshot: %s", self._directory.queue_name(group), error)
+            self.fence(group, error, is_replaceable=True)
+            return
         if applying or not self.fences.record_leader_fault(group):
             consequence = (
                 "is fenced on this node until the node restarts (its replica only stores entries and votes)"
@@ -734,12 +742,28 @@ class Queues:
             exc_info=error,
         )
 
-    def fence(self, group: int, error: Exception) -> None:
+    def fence(self, group: int, error: Exception, *, is_replaceable: bool = False) -> None:
         """Fence this node's replica because of ``error``. It continues only to store entries and vote."""
-        self.fences.fence(group, error)
+        self.fences.fence(group, f"{type(error).__name__}: {error}", is_replaceable=is_replaceable)
         replica = self.replicas.get(group)
         if replica is not None:
             self._suspend(replica)
+
+    def fence_for_damage(self, group: int, description: str, *, is_replaceable: bool) -> None:
+        """Fence this node's replica until ``lift_damage_fence``, unless it is fenced for another reason."""
+        if self.fences.can_apply(group) and self.fences.local.get(group) != description:
+            self.fences.fence(group, description, is_damage=True, is_replaceable=is_replaceable)
+            self._suspend(self.replicas[group])
+
+    def lift_damage_fence(self, group: int) -> None:
+        if group in self.fences.damaged:
+            self.fences.lift(group)
+            self._suspend(self.replicas[group])  # The leader starts again if this node leads the group.
+
+    def resume_after_repair(self, group: int) -> None:
+        """Continue the deliveries and the indexing that a damaged record has interrupted."""
+        if group in self.replicas:
+            self.schedule_leader(self.replicas[group])
 
     def _on_link_fault(self, group: int, error: Exception) -> None:
         """Disconnect clients after an exception in a queue's ``QueueLink``, whose consumer state may be corrupt."""

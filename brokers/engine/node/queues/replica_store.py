@@ -36,6 +36,12 @@ class ReplicaStore:
         if self._replication.is_incomplete:
             self._replication.log.mark_damaged([info.group])
 
+    def create_replica_from_snapshot(self, info: QueueInfo) -> None:
+        """Create a replica that starts from its leader's snapshot, because the log alone may not rebuild it."""
+        self._queues.add_replica(info.group, QueueState())
+        self._replication.add_group(empty_image(info.group)._replace(damaged=1))
+        self._replication.log.mark_damaged([info.group])
+
     def new_image(self, group: int) -> GroupImage:
         """Return the initial Raft state of a group that is not in the log, because it is new or was lost.
 

@@ -10,11 +10,26 @@ from typing import Protocol
 
 from brokers.engine.control.rows import LeaderChange
 from brokers.engine.core.messages.table_values import Arguments
-from brokers.engine.core.queue.entries import JOURNAL, MOVE, PUBLISH_KINDS, EntryMessages, SettleOutcome
+from brokers.engine.core.queue.entries import (
+    JOURNAL,
+    LOST,
+    MOVE,
+    PUBLISH_KINDS,
+    EntryLost,
+    EntryMessages,
+    SettleOutcome,
+)
 from brokers.engine.core.queue.journal import JournalApplied
 from brokers.engine.core.queue.settings import QueueSettings
 from brokers.engine.core.queue.state import Enqueued, QueueState, SettledRuns
-from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry, LogReader, Snapshot
+from brokers.engine.core.raft.records import (
+    KIND_DATA,
+    KIND_NOOP,
+    Entry,
+    LogReader,
+    Snapshot,
+    UnreadableRecord,
+)
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.core.session.recorder import UnjournaledEvents
 
@@ -217,7 +232,10 @@ class DurableReplica(QueueReplica):
         return None if proposal is None else proposal[0]
 
     def _load(self, index: int) -> bytes:
-        return self._log.read(self.group, index, index, 1 << 62)[0].payload
+        payload = self._log.read(self.group, index, index, 1 << 62)[0].payload
+        if payload[0] == LOST:
+            raise EntryLost(index)
+        return payload
 
     def search(self, low: int, high: int, terms: Sequence[bytes]) -> tuple[Sequence[int], int]:
         return self._log.search(self.group, low, high, terms)
@@ -225,7 +243,7 @@ class DurableReplica(QueueReplica):
     def journal(self, index: int) -> bytes | None:
         try:
             entry = self._log.read(self.group, index, index, 1 << 62)[0]
-        except LookupError:
+        except (LookupError, UnreadableRecord):
             return None
         return entry.payload if entry.kind == KIND_DATA and entry.payload[0] == JOURNAL else None
 

@@ -21,7 +21,6 @@ from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue.entries import encode_watermark
 from brokers.engine.core.queue.gate_record import OPEN_GATE
 from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.raft.types import Membership
 from brokers.engine.node.cluster.rpc import Api, Calls
 from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica
 
@@ -108,6 +107,8 @@ MAX_CANDIDATES_PER_CHECK = 200
 STEP_TIMEOUT_S = 60.0
 """Time for a group to remove a replica, and for a replica to apply a given entry."""
 DIVERGED_FAULT = "its state diverged from the other replicas; it is being replaced"
+_REPLACE_ME = ""
+"""The answer, in place of a hash, of a fenced replica that cannot recover from its own log."""
 
 _log = logging.getLogger(__name__)
 
@@ -203,6 +204,11 @@ class Scrub(Api):
         info = self._state.by_group.get(group)
         if info is None or not self._replication.multi.has(group):
             return  # The queue was deleted or moved in the meantime.
+        # A fenced replica has no hash, so it must not count toward a majority against this one.
+        if fenced := [node for node, state_hash in hashes.items() if state_hash == _REPLACE_ME]:
+            for node in () if self._local.me.id in fenced else fenced:
+                await self._replace(info, node)
+            return
         membership = self._replication.multi.status(group).membership
         reported = {node: state_hash for node, state_hash in hashes.items() if state_hash is not None}
         votes = Counter(state_hash for node, state_hash in reported.items() if node in membership.voters)
@@ -227,7 +233,7 @@ class Scrub(Api):
             )
             if node == self._local.me.id:
                 # Another node becomes the leader, finds this replica fenced, and replaces it.
-                self._queues.fence(group, RuntimeError(DIVERGED_FAULT))
+                self._queues.fence(group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
                 return
             await self._replace(info, node)
 
@@ -261,8 +267,8 @@ class Scrub(Api):
             raise conflict("cannot compare replicas: this release uses a different state hash version")
         fault = self._queues.fences.local.get(replica.group)
         if fault is not None:  # A fenced replica applies no entries.
-            if DIVERGED_FAULT in fault:
-                return ""
+            if replica.group in self._queues.fences.replaceable:
+                return _REPLACE_ME
             raise conflict(fault)
         future: asyncio.Future[dict[str, Any] | None] = asyncio.get_running_loop().create_future()
 
@@ -303,7 +309,7 @@ class Scrub(Api):
 
     async def do_fence_replica(self, params: Params) -> object:
         replica = self._replica(params)
-        self._queues.fence(replica.group, RuntimeError(DIVERGED_FAULT))
+        self._queues.fence(replica.group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
         return {}
 
     async def do_renew_replica(self, params: Params) -> object:
@@ -316,7 +322,7 @@ class Scrub(Api):
         # Yield to the event loop, so that the log drops the old replica first.
         await asyncio.sleep(0)
         if group not in self._queues.replicas:
-            self._replica_store.create_replica(info, Membership.of([], [self._local.me.id]))
+            self._replica_store.create_replica_from_snapshot(info)
         return {}
 
     def _replica(self, params: Params) -> DurableReplica:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from brokers.engine.control.params import Params, number, numbers
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.rpc import Api, Calls
 
 if TYPE_CHECKING:

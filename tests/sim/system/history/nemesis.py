@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
 
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 from tests.power_loss import cut_power
 from tests.sim.system.history.checker import MAX_HARMLESS_PAUSE_S
 from tests.sim.system.history.records import History

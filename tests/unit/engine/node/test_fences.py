@@ -31,7 +31,7 @@ def test_queue_leader_is_restarted_a_few_times_before_the_replica_is_fenced() ->
 def test_queue_is_closed_when_all_reachable_replicas_are_fenced() -> None:
     fences = Fences(1, lambda group, error: None)
     info = QueueInfo("/", "q", True, False, None, {}, 7, replicas=(1, 2, 3))
-    fences.fence(7, ValueError("é"))
+    fences.fence(7, "ValueError: é")
     fences.on_peer_report(2, {"7": "ValueError: x"})
     assert not fences.is_unavailable(info, {1, 2, 3})
     assert fences.is_unavailable(info, {1, 2})

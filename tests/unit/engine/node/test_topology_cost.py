@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster import snapshots
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
 
 

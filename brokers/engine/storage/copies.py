@@ -1,0 +1,119 @@
+"""The copy file of a segment, ``00000001.copy``: a second copy of everything except messages.
+
+One bad sector can destroy a record together with its header and the trailer of its batch. The log would then not
+know what it has lost. PAR therefore stores identifiers apart from the data (Alagappan et al., "Protocol-Aware
+Recovery for Consensus-Based Storage", FAST 2018, section 3.3.4). This file also holds the payloads from which a
+state is built, so that even a single node loses no more than the messages in a damaged entry.
+
+The file starts with the segment's header. One item follows for each record::
+
+    u32 offset of the record | the record's header | u32 length | payload, or its start | u32 crc32 of that
+
+An item is written after its record is synced, so it proves that the record was durable. The file is never synced,
+and may lack any item.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from struct import Struct
+from typing import NamedTuple
+
+from zlib_ng.zlib_ng import crc32
+
+from brokers.engine.core.queue.entries import BULK_KINDS, TABLE_OFFSET
+from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
+from brokers.engine.storage import format as fmt
+from brokers.engine.storage.batch import Batch
+from brokers.engine.storage.disk import DISK_FULL_ERRNOS
+
+SUFFIX = ".copy"
+
+_U32 = Struct(">I")
+_ITEM_HEAD = Struct(f">I{fmt.HEADER_BYTES}sI")
+
+
+class RecordCopy(NamedTuple):
+    """A record's header, and its payload or the start of it. ``payload`` is empty if that copy is corrupt."""
+
+    header: fmt.Header
+    payload: bytes
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.payload) == self.header.length
+
+
+def copied_size(group: int, kind: int, payload: bytes) -> int:
+    """Return how many bytes of an entry's payload are copied: all, or only the head of a batch of messages."""
+    is_bulk = kind == KIND_DATA and group != METADATA_GROUP and payload and payload[0] in BULK_KINDS
+    return TABLE_OFFSET if is_bulk else len(payload)
+
+
+def pack_copy(offset: int, header: bytes, payload: bytes) -> bytes:
+    return _ITEM_HEAD.pack(offset, header, len(payload)) + payload + _U32.pack(crc32(payload))
+
+
+def pack_batch_copies(batch: Batch) -> Iterator[bytes]:
+    """Yield the items for the records of ``batch`` and for its trailer."""
+    for (item, offset, _), header in zip(batch.placed_items, batch.headers, strict=True):
+        if isinstance(item, Entry):
+            payload = item.payload[: copied_size(item.group, item.kind, item.payload)]
+        else:
+            payload = b"".join(item.frame.parts)
+        yield pack_copy(offset, header, payload)
+    trailer = batch.buffers[-1]
+    yield pack_copy(batch.end - len(trailer), trailer[: fmt.HEADER_BYTES], b"")
+
+
+def copy_path(segment_path: Path) -> Path:
+    """Return the path of the copy file of a segment, which may still have a temporary name."""
+    return segment_path.with_name(segment_path.name.replace(".log", SUFFIX))
+
+
+def append_copies(segment_path: Path, salt: int, items: Iterable[bytes]) -> None:
+    """Append ``items`` to the copy file of a segment, creating it if necessary. A full disk omits them."""
+    number = int(segment_path.name.partition(".")[0])
+    try:
+        fd = os.open(copy_path(segment_path), os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        try:
+            header = b"" if os.fstat(fd).st_size else fmt.pack_segment_header(number, salt)
+            os.write(fd, b"".join((header, *items)))
+        finally:
+            os.close(fd)
+    except OSError as error:
+        if error.errno not in DISK_FULL_ERRNOS:
+            raise
+
+
+def read_salt(segment_path: Path) -> int | None:
+    """Return the salt in the copy file of a segment, or None if the file is missing or its header is corrupt."""
+    header = fmt.read_segment_header(copy_path(segment_path))
+    return None if header is None else header[1]
+
+
+def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
+    """Return the intact copies of a segment's records, by offset."""
+    try:
+        data = copy_path(segment_path).read_bytes()
+    except FileNotFoundError:
+        return {}
+    copies: dict[int, RecordCopy] = {}
+    start = fmt.SEGMENT_HEADER_BYTES
+    while (start := data.find(fmt.RECORD_MAGIC, start + _U32.size) - _U32.size) > 0:
+        payload_start = start + _ITEM_HEAD.size
+        if payload_start > len(data):
+            break
+        offset, raw_header, length = _ITEM_HEAD.unpack_from(data, start)
+        header = fmt.unpack_header(raw_header, 0, salt + offset)
+        if header is None:
+            start += 1
+            continue
+        end = payload_start + length
+        payload = data[payload_start:end]
+        is_intact = data[end : end + _U32.size] == _U32.pack(crc32(payload))
+        copies[offset] = RecordCopy(header, payload if is_intact else b"")
+        start = end + _U32.size if is_intact else payload_start
+    return copies
