@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.storage import format as fmt
 from tests.sim.system.recovery.model import Model
 from tests.sim.system.world import World

@@ -11,7 +11,7 @@ from typing import Any
 
 from brokers.engine.core.raft.messages import Message as RaftMessage
 from brokers.engine.core.raft.types import ChangeRefused
-from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
+from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.storage.errors import StorageError
 from tests.sim.system.history.runner import Options, TracebackCollector
 from tests.sim.system.loop import Loop
