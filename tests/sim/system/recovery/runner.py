@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from brokers.engine.core.raft.messages import Message as RaftMessage
-from brokers.engine.core.raft.types import ChangeRefused
 from brokers.engine.core.raft.records import METADATA_GROUP
+from brokers.engine.core.raft.types import ChangeRefused
 from brokers.engine.storage.errors import StorageError
 from tests.sim.system.history.runner import Options, TracebackCollector
 from tests.sim.system.loop import Loop
@@ -97,6 +97,7 @@ class Run:
         # A fenced queue must not affect the others, so it is salvaged last.
         for queue in sorted(self._queues, key=self._damage.destroyed_queues.__contains__):
             await self._drain(queue)
+            await self._workload.replace_policy(queue, {})  # The queue must not expire from now on.
             await self._check_available(queue)
         await world.compare_replicas()
         if self.scenario is Scenario.POLICIES:
@@ -217,6 +218,10 @@ class Run:
             await self._stop(stopped)
         self._damage.inject()
         await self._start(stopped)
+        if rng.random() < 0.5:
+            self._note("all nodes scan their disks")
+            for name in world.names:
+                await world.call("start_disk_scan", {}, [name])
         if not stopped and rng.random() < 0.5:
             await asyncio.sleep(rng.choice([0, 0.02, 0.3]))
             await self._restart()

@@ -118,6 +118,10 @@ class Workload:
             policy = {}
         if self._policies is POLICIES and self._rng.random() < (0.7 if QUEUES[queue] else 0.2):
             policy = policy | DEAD_LETTERING
+        await self.replace_policy(queue, policy)
+
+    async def replace_policy(self, queue: str, policy: Arguments) -> None:
+        """Set the policy of ``queue``, or remove it if ``policy`` is empty."""
         previous = self._model.periods[queue][-1]
         self._model.add_period(queue, policy)
         if policy:
