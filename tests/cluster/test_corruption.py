@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 import pika
 import pytest
 
 from brokers.engine.config import ClusterConfig
-from brokers.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.types import Membership
 from brokers.engine.node.node import Node
 from brokers.engine.storage import format as fmt
 from tests.bench.rawclient import RawClient
-from tests.cluster.clients import channel_on
+from tests.cluster.clients import channel_on, get
 from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.traffic import Traffic
 
@@ -57,22 +59,17 @@ def replicas_match(cluster: Cluster) -> bool:
     return len({(digest["applied"], digest["hash"]) for digest in digests}) == 1
 
 
-def read_log(cluster: Cluster, name: str) -> None:
-    """Make a node read the queue's whole log. A follower rarely does so, except for backups."""
-    group, last = (
-        cluster.queue(QUEUE)["group"],
-        cluster.control.call("digest", {"vhost": "/", "name": QUEUE}, node=name)["applied"],
-    )
-    position, skip = 1, 0
-    while position <= last:
-        params = {"group": group, "first": position, "last": last, "skip": skip}
-        try:
-            page = cluster.control.call("archive_read", params, node=name)
-        except ControlError as error:
-            if error.code != NOT_FOUND:
-                raise
-            return  # The entries were compacted into a snapshot.
-        position, skip = page["at"], page["skip"]
+def scan_disk(cluster: Cluster, name: str) -> dict[str, Any]:
+    """Run a disk scan on a node, wait until its findings are repaired, and return the node's row."""
+    before = node_row(cluster, name)["scan_finished_at"]
+    cluster.control.call("start_disk_scan", node=name)
+    cluster.wait_for(lambda: node_row(cluster, name)["scan_finished_at"] != before, "the scan has finished")
+    cluster.wait_for(lambda: not node_row(cluster, name)["damaged_records"], "all records are repaired")
+    return node_row(cluster, name)
+
+
+def node_row(cluster: Cluster, name: str) -> dict[str, Any]:
+    return next(row for row in cluster.snapshot(name)["nodes"] if row["name"] == name)
 
 
 def drain(cluster: Cluster, traffic: Traffic) -> None:
@@ -99,16 +96,85 @@ def test_a_flipped_bit_is_found_and_repaired(make_cluster: Callable[..., Cluster
     traffic.consume([cluster.node(name).amqp for name in cluster.names if name != victim])
     counts = traffic.finish().check()
     assert counts["confirmed"] > MESSAGE_COUNT
+    scan_disk(cluster, victim)
+    cluster.wait_for(lambda: replicas_match(cluster), "all replicas have the same state")
+    assert cluster.running() == cluster.names
+    assert "is damaged; check the disk" in cluster.log_path(victim).read_text()
 
-    def is_repaired() -> bool:
-        # The node exits when it reads corrupt data. In production, the supervisor restarts it.
-        if victim not in cluster.running():
-            cluster.start_node(victim)
-        read_log(cluster, victim)
-        return replicas_match(cluster)
 
-    cluster.wait_for(is_repaired, "all replicas have the same state")
-    assert "is damaged: checksum failed" in cluster.log_path(victim).read_text()
+def body(number: int) -> bytes:
+    return f"<message {number}>".encode().ljust(3_000_000 if number == 13 else 500)
+
+
+def publish(cluster: Cluster, numbers: Iterable[int], queue: str = QUEUE) -> None:
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare(queue, durable=True)
+        channel.confirm_delivery()
+        for number in numbers:
+            channel.basic_publish("", queue, body(number))
+
+
+def consume(cluster: Cluster, numbers: Iterable[int], queue: str = QUEUE) -> None:
+    """Acknowledge the next messages, which must be ``numbers``, and wait until that is committed."""
+    with channel_on(cluster, "node1") as channel:
+        for number in numbers:
+            method, _, received = get(channel, queue)
+            assert received == body(number)
+            channel.basic_ack(method.delivery_tag)
+        channel.queue_declare(queue, passive=True)
+
+
+def restart_with_damage(cluster: Cluster, damage: dict[str, list[int]]) -> None:
+    """Stop all nodes, overwrite a byte of the given messages on each node, and start the nodes again."""
+    cluster.wait_until_caught_up(QUEUE)
+    for name in cluster.names:
+        cluster.kill(name)
+    for name, numbers in damage.items():
+        for path in (cluster.config.data_dir(name) / "log").glob("*.log"):
+            data = path.read_bytes()
+            with path.open("r+b") as file:
+                for offset in (data.find(body(number)[:20]) for number in numbers):
+                    if offset >= 0:
+                        os.pwrite(file.fileno(), b"?", offset)
+    cluster.start()
+
+
+def test_every_replica_is_damaged_in_other_messages(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster().start()
+    publish(cluster, range(20))
+    restart_with_damage(cluster, {"node1": [3, 7, 13], "node2": [3, 13, 15], "node3": [7, 15, 19]})
+    consume(cluster, range(20))
+    for name in cluster.names:
+        totals = scan_disk(cluster, name)["damage_totals"]
+        assert (totals["found"], totals["repaired"]) == (3, 3)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_queue_without_an_intact_copy_is_fenced_until_it_is_salvaged(
+    make_cluster: Callable[..., Cluster], nodes: int
+) -> None:
+    cluster = make_cluster(nodes).start()
+    publish(cluster, range(20))
+    publish(cluster, [100], "other")
+    consume(cluster, range(5))
+    restart_with_damage(cluster, {name: [2, 9] for name in cluster.names})
+    cluster.wait_for(lambda: cluster.queue(QUEUE)["state"] == "fenced", "the queue is fenced")
+    consume(cluster, [100], "other")
+    (report,) = cluster.control.call("damage_report", node="node1")["queues"]
+    assert (report["name"], report["lost_messages"], report["records"][0]["first"]) == (QUEUE, 1, 9)
+    assert "disk damage has destroyed" in cluster.log_path("node1").read_text()
+    with pytest.raises(ControlError, match="needs no salvage"):
+        cluster.control.call("salvage_queue", {"name": "other"})
+
+    result = cluster.control.call("salvage_queue", {"name": QUEUE}, node="node1")
+    assert (result["salvaged_messages"], result["lost_messages"], result["is_exact"]) == (14, 1, True)
+    cluster.wait_for(lambda: replicas_match(cluster), "all replicas have the same state")
+    cluster.wait_for(
+        lambda: not any(row["data_loss"] for row in cluster.snapshot()["nodes"]), "no loss is reported"
+    )
+    publish(cluster, [20])
+    restart_with_damage(cluster, {})
+    consume(cluster, [*range(5, 9), *range(10, 21)])
 
 
 def test_corrupt_initial_snapshot_is_repaired(

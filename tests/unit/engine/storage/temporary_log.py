@@ -10,7 +10,9 @@ from pathlib import Path
 from brokers.engine.core.raft.records import KIND_DATA, Entry, GroupImage, Record
 from brokers.engine.storage.catalog import LogSettings
 from brokers.engine.storage.disk import Disk
+from brokers.engine.storage.groups import Fault
 from brokers.engine.storage.log import Log
+from brokers.engine.storage.sync_marker import ZERO_POSITION, Position
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SMALL_SETTINGS = LogSettings(
@@ -41,7 +43,11 @@ class LogHarness:
     """A log under test. Waits for sync tokens and records failures."""
 
     def __init__(
-        self, folder: Path, settings: LogSettings = SMALL_SETTINGS, disk: Disk | None = None
+        self,
+        folder: Path,
+        settings: LogSettings = SMALL_SETTINGS,
+        disk: Disk | None = None,
+        synced: Position = ZERO_POSITION,
     ) -> None:
         self.folder = folder
         self.failures: list[Exception] = []
@@ -54,6 +60,7 @@ class LogHarness:
             on_synced=self._on_synced,
             on_failure=self._on_failure,
             disk=disk or NoSyncDisk(),
+            synced=synced,
         )
         self.images: dict[int, GroupImage] = {image.group: image for image in images}
 
@@ -93,3 +100,9 @@ class LogHarness:
 
     def read_entries(self, group: int, low: int, high: int) -> list[Entry]:
         return self.log.read(group, low, high, 1 << 40)
+
+    def verify(self) -> list[Fault]:
+        """Verify all segments, and return the damaged records."""
+        for segment in self.log.segments():
+            list(self.log.repairer.verify(segment))
+        return self.log.repairer.faults()

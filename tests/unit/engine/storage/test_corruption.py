@@ -183,16 +183,39 @@ def _delete_sidecars(folder: Path) -> None:
         path.unlink()
 
 
+def _delete_copies(folder: Path) -> None:
+    for path in folder.glob("*.copy"):
+        path.unlink()
+
+
+def _destroy_identity(folder: Path, type_: int, nth: int) -> fmt.Header:
+    """Destroy the header of a record and all copies of it, and return the header."""
+    path, offset, header = _locate(folder, type_, nth)
+    _delete_sidecars(folder)
+    _delete_copies(folder)
+    _corrupt_header_copies(path, offset)
+    _flip_bit(path, offset)
+    return header
+
+
+def _repair_locally(folder: Path) -> None:
+    """Verify all segments, and repair them without the help of other replicas."""
+    log = LogHarness(folder)
+    log.verify()
+    log.log.repairer.repair_locally(log.log.repairer.faults())
+    log.log.close()
+
+
 def test_corrupt_payload_loses_only_its_own_entry(tmp_path):
     state = _create_log(tmp_path / "log", clean=False)
     _delete_sidecars(tmp_path / "log")
     path, offset, header = _locate(tmp_path / "log", fmt.ENTRY, 9)
     _flip_bit(path, offset + fmt.HEADER_BYTES)
     log = LogHarness(tmp_path / "log")
-    damaged = {number: image.damaged for number, image in log.images.items()}
-    assert damaged == {**dict.fromkeys(state), header.group: header.index}
-    assert [(item.group, item.offset) for item in log.log.damages] == [(header.group, offset)]
-    with pytest.raises(LookupError):
+    assert {number: image.damaged for number, image in log.images.items()} == dict.fromkeys(state)
+    assert log.images[header.group].last == state[header.group].last
+    assert [segment.path for segment in log.log.segments(only_suspect=True)] == [path]
+    with pytest.raises(DamagedRecord):
         log.read_entries(header.group, header.index, header.index)
     after = log.read_entries(header.group, header.index + 1, header.index + 1)
     assert after == [state[header.group].entries[header.index + 1]]
@@ -206,6 +229,7 @@ def test_group_that_lost_its_initial_snapshot_is_damaged_from_index_1(tmp_path, 
     log.write(Snapshot(1, 0, 0, b"", b"what it began with", 1))
     log.write(entry(1, 1), entry(1, 2))
     log.log.close()
+    _delete_copies(folder)
     if not closed:
         _delete_sidecars(folder)
     path, offset, header = _locate(folder, fmt.SNAPSHOT, 0)
@@ -231,18 +255,14 @@ def test_a_damaged_header_is_restored_from_its_copy(tmp_path):
         path, offset, _ = _locate(tmp_path / "log", fmt.ENTRY, nth)
         for byte in (0, 9, 20, fmt.HEADER_BYTES - 1):
             _flip_bit(path, offset + byte)
+            _repair_locally(tmp_path / "log")
             assert _check_recovery(tmp_path / "log", state) == "nothing lost"
             _delete_sidecars(tmp_path / "log")
-            path.write_bytes(path.read_bytes())
-            _flip_bit(path, offset + byte)
 
 
 def test_all_groups_are_damaged_when_a_corrupt_record_has_no_known_owner(tmp_path):
     state = _create_log(tmp_path / "log", clean=False)
-    _delete_sidecars(tmp_path / "log")
-    path, offset, _ = _locate(tmp_path / "log", fmt.ENTRY, 3)
-    _corrupt_header_copies(path, offset)
-    _flip_bit(path, offset)
+    _destroy_identity(tmp_path / "log", fmt.ENTRY, 3)
     log = LogHarness(tmp_path / "log")
     assert all(image.damaged is not None for image in log.images.values())
     assert [item.group for item in log.log.damages] == [None]
@@ -250,7 +270,7 @@ def test_all_groups_are_damaged_when_a_corrupt_record_has_no_known_owner(tmp_pat
     assert set(state) == set(log.images)
 
 
-def test_segment_is_lost_only_when_both_header_copies_are_corrupt(tmp_path):
+def test_segment_is_lost_only_when_all_copies_of_its_header_are_gone(tmp_path):
     state = _create_log(tmp_path / "log", clean=False)
     _delete_sidecars(tmp_path / "log")
     path = sorted((tmp_path / "log").glob("*.log"))[1]
@@ -258,22 +278,28 @@ def test_segment_is_lost_only_when_both_header_copies_are_corrupt(tmp_path):
     assert _check_recovery(tmp_path / "log", state) == "nothing lost"
     path.with_suffix(".idx").unlink()
     _flip_bit(path, 515)
+    assert _check_recovery(tmp_path / "log", state) == "nothing lost"
+    _delete_sidecars(tmp_path / "log")
+    _delete_copies(tmp_path / "log")
+    _flip_bit(path, 3)
+    _flip_bit(path, 515)
     assert _check_recovery(tmp_path / "log", state) == "known"
 
 
-@pytest.mark.parametrize("sidecar", [True, False])
+@pytest.mark.parametrize("also_missing", [(), (".idx",), (".copy",), (".idx", ".copy")])
 @pytest.mark.parametrize("size", [None, 0, 3000])
-def test_missing_or_truncated_segment_is_reported_as_damage(tmp_path, sidecar, size):
+def test_missing_or_truncated_segment_is_reported_as_damage(tmp_path, also_missing, size):
     state = _create_log(tmp_path / "log", clean=True)
     path = sorted((tmp_path / "log").glob("*.log"))[1]
     if size is None:
         path.unlink()
     else:
         path.write_bytes(path.read_bytes()[:size])
-    if not sidecar:
-        path.with_suffix(".idx").unlink()
+    for suffix in also_missing:
+        path.with_suffix(suffix).unlink()
     for _ in range(2):
-        assert _check_recovery(tmp_path / "log", state) == "known"
+        outcome = _check_recovery(tmp_path / "log", state)
+        assert outcome == "known" or (len(also_missing) < 2 and outcome == "found on reading")
 
 
 def test_corruption_in_an_overwritten_entry_is_not_damage(tmp_path):
@@ -294,9 +320,7 @@ def test_appending_below_the_snapshot_discards_the_snapshot(tmp_path):
     log = LogHarness(tmp_path / "log")
     log.write(*[entry(1, index) for index in range(1, 11)], Snapshot(1, 8, 1, b"", b"", 5))
     log.log.close()
-    _delete_sidecars(tmp_path / "log")
-    path, offset, _ = _locate(tmp_path / "log", fmt.ENTRY, 5)
-    _flip_bit(path, offset + fmt.HEADER_BYTES)
+    _destroy_identity(tmp_path / "log", fmt.ENTRY, 5)
     log = LogHarness(tmp_path / "log")
     assert log.images[1].damaged == 6
     log.write(entry(1, 1, 3))
@@ -306,7 +330,7 @@ def test_appending_below_the_snapshot_discards_the_snapshot(tmp_path):
         log.log.close()
         log = LogHarness(tmp_path / "log")
         assert log.images[1].snapshot is None
-        assert log.images[1][3:7] == (1, 1, [(1, 3)], 6)
+        assert log.images[1][3:7] == (1, 1, [(1, 3)], 1)
     log.write(*[entry(1, index, 3) for index in range(2, 9)])
     log.log.mark_repaired(1)
     log.log.close()
@@ -317,15 +341,13 @@ def test_appending_below_the_snapshot_discards_the_snapshot(tmp_path):
 
 def test_damage_is_cleared_by_mark_repaired_and_not_by_overwriting(tmp_path):
     _create_log(tmp_path / "log", clean=False)
-    _delete_sidecars(tmp_path / "log")
-    path, offset, header = _locate(tmp_path / "log", fmt.ENTRY, 9)
-    _flip_bit(path, offset + fmt.HEADER_BYTES)
+    header = _destroy_identity(tmp_path / "log", fmt.ENTRY, 9)
     log = LogHarness(tmp_path / "log")
-    log.write(*[entry(header.group, index, 9) for index in range(header.index, 30)])
+    log.write(*[entry(header.group, index, 9) for index in range(1, 30)])
     for _ in range(2):
         log.log.close()
         log = LogHarness(tmp_path / "log")
-        assert log.images[header.group].damaged == header.index
+        assert log.images[header.group].damaged == 1
     log.log.mark_repaired(header.group)
     log.log.close()
     log = LogHarness(tmp_path / "log")
@@ -337,8 +359,8 @@ def test_damage_is_cleared_by_mark_repaired_and_not_by_overwriting(tmp_path):
 def test_repair_clears_the_damage_and_releases_the_damaged_segment(tmp_path):
     _create_log(tmp_path / "log", clean=True)
     path = sorted((tmp_path / "log").glob("*.log"))[0]
-    path.unlink()
-    path.with_suffix(".idx").unlink()
+    for suffix in (".log", ".idx", ".copy"):
+        path.with_suffix(suffix).unlink()
     log = LogHarness(tmp_path / "log")
     assert {image.damaged is None for image in log.images.values()} == {False}
     log.write(Removed(1))
@@ -367,10 +389,7 @@ def test_lost_hard_state_prevents_the_member_from_voting(tmp_path):
     log.write(entry(1, 2, 5))
     log.wait_until(lambda: _ends_with_sync_marker(tmp_path / "log"))
     log.log.close()
-    _delete_sidecars(tmp_path / "log")
-    path, offset, _ = _locate(tmp_path / "log", fmt.HARD_STATE, 0)
-    _corrupt_header_copies(path, offset)
-    _flip_bit(path, offset)
+    _destroy_identity(tmp_path / "log", fmt.HARD_STATE, 0)
     log = LogHarness(tmp_path / "log")
     assert log.images[1].damaged is not None
     assert log.images[1].hard == HardState(1, 5, 0)
@@ -389,6 +408,7 @@ def test_payload_that_looks_like_a_record_is_not_parsed_as_one(tmp_path):
     _delete_sidecars(tmp_path / "log")
     path, offset, _ = _locate(tmp_path / "log", fmt.ENTRY, 1)
     _flip_bit(path, offset)
+    _repair_locally(tmp_path / "log")
     log = LogHarness(tmp_path / "log")
     assert log.images[1].damaged is None
     assert log.read_entries(1, 2, 2)[0].payload == forged * 3
@@ -402,13 +422,13 @@ def test_damage_detected_on_read_is_remembered_after_a_restart(tmp_path):
     log = LogHarness(tmp_path / "log")
     assert log.images[header.group].damaged is None
     for _ in range(2):
-        with pytest.raises(DamagedRecord, match="has to be repaired from its peers"):
+        with pytest.raises(DamagedRecord, match="is damaged"):
             log.read_entries(header.group, header.index, header.index)
         with log.log._catalog.lock:
             log.log._catalog.open_segments.clear()
     log.log.close()
     log = LogHarness(tmp_path / "log")
-    assert log.images[header.group].damaged == header.index
+    assert [segment.path for segment in log.log.segments(only_suspect=True)] == [path]
     log.log.close()
 
 
@@ -418,6 +438,7 @@ def test_corrupt_snapshot_detected_at_startup_marks_the_group_damaged(tmp_path):
     log.log.close()
     path, offset, _ = _locate(tmp_path / "log", fmt.SNAPSHOT, 0)
     _flip_bit(path, offset + fmt.HEADER_BYTES + 14)
+    _delete_copies(tmp_path / "log")
     log = LogHarness(tmp_path / "log")
     assert log.images[1].damaged == 1
     assert log.images[1].snapshot is None
@@ -436,6 +457,7 @@ def test_removal_record_is_kept_while_a_damaged_snapshot_pins_an_older_segment(t
     log.log.release(1, 40)
     log.wait_until(lambda: log.log.stats().segments <= 4)
     log.log.close()
+    _delete_copies(tmp_path / "log")
     log = LogHarness(tmp_path / "log")
     assert sorted(log.images) == [1, 5]
     assert log.images[5].damaged is not None
@@ -457,6 +479,8 @@ def test_outdated_log_ends_before_the_last_synced_position(tmp_path: Path, lost:
             path.unlink()
     elif lost == "end of the newest":
         newest.write_bytes(newest.read_bytes()[:-2000])
+        _delete_sidecars(folder)
+        _delete_copies(folder)
     elif lost == "all":
         shutil.rmtree(folder)
     log = LogHarness(folder)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from brokers.engine.storage.errors import DamagedRecord
 from tests.power_loss import TracingDisk, cut_power
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.model import State, apply, difference, random_call
@@ -82,6 +83,9 @@ def test_simulation_detects_a_disk_that_skips_syncs(tmp_path: Path):
         log.log.close()
         cut_power(tmp_path / f"copy{seed}", tmp_path / f"copied-trace{seed}", rng)
         log = LogHarness(tmp_path / f"copy{seed}")
-        differences.append(difference(log, state))
+        try:
+            differences.append(difference(log, state))
+        except DamagedRecord as error:  # The copy file shows that the record was reported as synced.
+            differences.append(str(error))
         log.log.close()
     assert any(differences)

@@ -1,0 +1,88 @@
+"""Stand-ins for lost entries, and the choice of the messages that a salvage keeps."""
+
+from __future__ import annotations
+
+import pytest
+
+from brokers.engine.core.queue import entries, salvage
+from brokers.engine.core.queue.entries import EntryMessages, SettleOutcome
+from brokers.engine.core.queue.state import QueueState
+from brokers.engine.core.raft.records import KIND_DATA, Entry
+
+
+def publish(serial: int, *bodies: bytes) -> bytes:
+    parts = [entries.message_prefix(b"", bytes(14)) + bytes(14) + body for body in bodies]
+    ends = [sum(map(len, parts[: count + 1])) for count in range(len(parts))]
+    return entries.encode_publish(
+        1000 * serial, entries.encode_batch(7, serial, ends, parts, 0, sum(map(len, bodies)))
+    )
+
+
+LOG = {
+    1: publish(1, b"a", b"b"),
+    2: publish(2, b"c", b"d", b"e"),
+    3: publish(3, b"f", b"g"),
+    4: entries.encode_settle(SettleOutcome.ACK, [(0, 1), (2, 3), (5, 6)]),
+    5: publish(4, b"h"),
+}
+
+
+def replay(log: dict[int, bytes]) -> QueueState:
+    state = QueueState()
+    for index, payload in log.items():
+        state.apply(index, payload)
+    return state
+
+
+def run_salvage(state: QueueState | None, lost: int, *, has_head: bool) -> tuple[salvage.SalvagePlan, bytes]:
+    def read(index: int) -> Entry | None:
+        return None if index == lost else Entry(1, index, 1, KIND_DATA, LOG[index])
+
+    def stand_in(index: int) -> Entry | None:
+        payload = salvage.build_stand_in(LOG[index][: entries.TABLE_OFFSET] if has_head else b"")
+        return None if payload is None else Entry(1, index, 1, KIND_DATA, payload)
+
+    plan = salvage.plan_salvage(state, LOG, read, stand_in, is_log_trusted=True)
+    batches = map(EntryMessages, salvage.republish(plan.pieces, lambda index: EntryMessages(LOG[index])))
+    return plan, b"".join(batch.message(slot)[2] for batch in batches for slot in range(batch.count))
+
+
+def test_a_stand_in_takes_the_positions_of_the_lost_messages() -> None:
+    stand_in = salvage.build_stand_in(LOG[2][: entries.TABLE_OFFSET])
+    assert stand_in is not None
+    state, original = replay({**LOG, 2: stand_in}), replay(LOG)
+    assert (state.next_position, state.settled, state.bytes, state.origins) == (
+        8,
+        original.settled,
+        original.bytes,
+        {7: 4},
+    )
+    assert [salvage.unsettled_in_entry(state, index) for index in LOG] == [
+        [(1, 2)],
+        [(3, 5)],
+        [(6, 7)],
+        [],
+        [(7, 8)],
+    ]
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_salvage_keeps_exactly_the_other_unsettled_messages(is_applied: bool) -> None:
+    plan, bodies = run_salvage(replay(LOG) if is_applied else QueueState(), 2, has_head=not is_applied)
+    assert (bodies, plan.lost, plan.is_exact) == (b"bgh", {2: [(3, 5)]}, True)
+
+
+def test_settlements_after_an_unknown_entry_are_ignored() -> None:
+    """Applied to shifted positions, they would remove the message ``f`` instead of ``c``."""
+    plan, bodies = run_salvage(QueueState(), 2, has_head=False)
+    assert (bodies, plan.lost, plan.is_exact) == (b"abfgh", {2: None}, False)
+
+
+def test_without_a_state_all_intact_messages_are_kept() -> None:
+    plan, bodies = run_salvage(None, 0, has_head=False)
+    assert (bodies, plan.lost, plan.is_exact) == (b"abcdefgh", {}, False)
+
+
+def test_a_tombstone_cannot_be_applied() -> None:
+    with pytest.raises(entries.EntryLost):
+        QueueState().apply(1, salvage.build_tombstone(1, 1, 1, 50).payload)

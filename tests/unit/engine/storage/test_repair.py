@@ -1,0 +1,133 @@
+"""Damaged records keep their identity, are found by verification, and are overwritten with intact copies."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from brokers.engine.core.queue import entries
+from brokers.engine.core.raft.records import KIND_DATA, Entry, HardState, Snapshot
+from brokers.engine.storage.errors import DamagedRecord
+from brokers.engine.storage.groups import Fault
+from tests.unit.engine.storage.temporary_log import LogHarness
+
+COUNT = 40
+SNAPSHOT = Snapshot(1, 10, 1, b"members", b"the state", 1)
+
+
+def publish(index: int, group: int = 1) -> Entry:
+    body = f"<{group}/{index}>".encode().ljust(300)
+    batch = entries.encode_batch(7, index, [len(body)], [body])
+    return Entry(group, index, 1, KIND_DATA, entries.encode_publish(1000, batch))
+
+
+def write_log(folder: Path) -> None:
+    log = LogHarness(folder)
+    log.write(HardState(1, 1, 3), HardState(2, 1, 3))
+    for index in range(1, COUNT + 1):
+        log.write(publish(index), publish(index, 2), *([SNAPSHOT] if index == 10 else []))
+    log.log.close()
+
+
+def overwrite(folder: Path, marker: bytes, data: bytes = b"?", *, before: int = 0) -> Path:
+    path = next(path for path in sorted(folder.glob("*.log")) if marker in path.read_bytes())
+    with path.open("r+b") as file:
+        file.seek(path.read_bytes().index(marker) - before)
+        file.write(data)
+    return path
+
+
+def assert_intact(log: LogHarness) -> None:
+    for group in (1, 2):
+        assert log.read_entries(group, 1, COUNT) == [publish(index, group) for index in range(1, COUNT + 1)]
+        assert (log.images[group].damaged, log.images[group].hard) == (None, HardState(group, 1, 3))
+    assert log.log.snapshot(1) == SNAPSHOT
+
+
+def repair_from_replica(log: LogHarness) -> None:
+    heads = log.log.repairer.repair_locally(log.verify())
+    assert log.log.repairer.repair(publish(fault.index, fault.group) for fault in heads) == heads.keys()
+    assert not log.log.repairer.faults()
+
+
+def test_a_damaged_message_needs_a_copy_with_the_same_term(tmp_path: Path) -> None:
+    write_log(tmp_path)
+    overwrite(tmp_path, b"<1/20>")
+    log = LogHarness(tmp_path)
+    assert log.verify() == [Fault(1, 20, 1)]
+    assert log.log.repairer.repair_locally(log.verify()) == {
+        Fault(1, 20, 1): publish(20).payload[: entries.TABLE_OFFSET]
+    }
+    assert log.read_entries(1, 18, COUNT) == [publish(18), publish(19)]
+    assert not log.log.repairer.repair([publish(20)._replace(term=2), publish(20)._replace(payload=b"short")])
+    with pytest.raises(DamagedRecord):
+        log.read_entries(1, 20, 20)
+    repair_from_replica(log)
+    assert log.log.damage_totals == {"found": 1, "repaired": 1, "discarded": 0}
+    assert_intact(log)
+    log.log.close()
+
+
+@pytest.mark.parametrize("has_index_files", [True, False])
+@pytest.mark.parametrize("marker", [b"<1/1>", b"<2/10>", b"<1/25>", b"<1/39>"])
+def test_a_lost_sector_costs_only_the_messages_in_it(
+    tmp_path: Path, marker: bytes, has_index_files: bool
+) -> None:
+    write_log(tmp_path)
+    path = overwrite(tmp_path, marker, bytes(1500), before=400)
+    for sidecar in () if has_index_files else tmp_path.glob("*.idx"):
+        sidecar.unlink()
+    log = LogHarness(tmp_path)
+    assert not log.log.damages
+    repair_from_replica(log)
+    assert_intact(log)
+    log.log.compactor.compact(int(path.stem))
+    assert not log.verify()
+    assert not log.log.segments(only_suspect=True)
+    log.log.close()
+    log = LogHarness(tmp_path)
+    assert_intact(log)
+    log.log.close()
+
+
+@pytest.mark.parametrize("position", [0, 2, -1])
+def test_a_missing_segment_is_rebuilt_from_a_replica(tmp_path: Path, position: int) -> None:
+    write_log(tmp_path)
+    sorted(tmp_path.glob("*.log"))[position].unlink()
+    log = LogHarness(tmp_path)
+    repair_from_replica(log)
+    assert_intact(log)
+    log.log.close()
+
+
+@pytest.mark.parametrize("is_compacted", [True, False])
+def test_a_damaged_snapshot_is_restored_at_startup(tmp_path: Path, is_compacted: bool) -> None:
+    write_log(tmp_path)
+    if is_compacted:
+        log = LogHarness(tmp_path)
+        log.log.compactor.compact(1, 2, 3)
+        log.wait_until(lambda: not (tmp_path / "00000002.log").exists())
+        log.log.close()
+    overwrite(tmp_path, b"the state")
+    log = LogHarness(tmp_path)
+    assert log.images[1].snapshot == SNAPSHOT
+    assert_intact(log)
+    log.log.close()
+
+
+def test_damage_to_the_last_synced_batch_is_not_a_torn_tail(tmp_path: Path) -> None:
+    log = LogHarness(tmp_path / "running")
+    log.write(publish(1))
+    synced = log.log.synced
+    log.log.close()
+    crashed = tmp_path / "crashed"
+    crashed.mkdir()
+    shutil.copy(tmp_path / "running" / "00000001.log", crashed)
+    with (crashed / "00000001.log").open("r+b") as file:
+        file.truncate(synced[1])
+    overwrite(crashed, b"<1/1>")
+    log = LogHarness(crashed, synced=synced)
+    assert log.verify() == [Fault(1, 1, 1)]
+    log.log.close()
