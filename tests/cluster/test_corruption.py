@@ -19,7 +19,7 @@ from brokers.engine.core.raft.types import Membership
 from brokers.engine.node.node import Node
 from brokers.engine.storage import format as fmt
 from tests.bench.rawclient import RawClient
-from tests.cluster.clients import channel_on, get
+from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.traffic import Traffic
 
@@ -115,13 +115,15 @@ def publish(cluster: Cluster, numbers: Iterable[int], queue: str = QUEUE) -> Non
 
 
 def consume(cluster: Cluster, numbers: Iterable[int], queue: str = QUEUE) -> None:
-    """Acknowledge the next messages, which must be ``numbers``, and wait until that is committed."""
+    """Remove the next messages, which must be ``numbers``, and wait until that is committed."""
     with channel_on(cluster, "node1") as channel:
         for number in numbers:
-            method, _, received = get(channel, queue)
-            assert received == body(number)
-            channel.basic_ack(method.delivery_tag)
-        channel.queue_declare(queue, passive=True)
+            assert get(channel, queue)[2] == body(number)
+        remaining = count(channel, queue)
+    cluster.wait_for(
+        lambda: cluster.control.call("digest", {"name": queue})["messages"] == remaining,
+        "the acks are committed",
+    )
 
 
 def restart_with_damage(cluster: Cluster, damage: dict[str, list[int]]) -> None:

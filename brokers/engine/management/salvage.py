@@ -133,7 +133,7 @@ class SalvageApi(Api):
         status = self._replication.multi.status(self._fenced_group(params))
         return {
             "result": self._result(group, plan),
-            "end": self._replication.log.end_of(group),
+            "end": list(self._replication.log.end_of(group)),
             "term": status.term,
             "is_damaged": status.damaged,
         }

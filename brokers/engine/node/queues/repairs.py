@@ -88,6 +88,14 @@ def describe_lost_record(index: int, runs: list[Run] | None, head: bytes) -> Los
     return LostRecord(index, count_positions(runs), runs[0][0], runs[-1][1] - 1, published_at)
 
 
+def _describe_messages(records: list[LostRecord]) -> str:
+    known = [record for record in records if record.messages]
+    count = sum(record.messages or 0 for record in known)
+    if count > 1:
+        return f"{count} messages between the positions {known[0].first} and {known[-1].last}"
+    return f"the message at position {known[0].first}" if known else f"log entry {records[0].index}"
+
+
 class Repairs(Api):
     """Repairs this node's damaged records in rounds, and supplies copies to other nodes."""
 
@@ -348,16 +356,7 @@ class Repairs(Api):
     def _describe_loss(self, group: int, records: list[LostRecord], answers: _Answers) -> _Loss | None:
         multi, is_metadata = self._replication.multi, group == METADATA_GROUP
         if records:
-            positions = ", ".join(
-                f"{record.first} to {record.last}" for record in records[:3] if record.messages
-            )
-            count = sum(record.messages or 0 for record in records)
-            text = (
-                f"{count} messages (positions {positions}{', ...' * (len(records) > 3)})"
-                if count
-                else "a log entry"
-            )
-            text = f"disk damage has destroyed {text}"
+            text = f"disk damage has destroyed {_describe_messages(records)}"
         elif multi.has(group) and multi.status(group).damaged and multi.leader_of(group) is None:
             members = self._members(group)
             if 2 * len(members - answers.damaged - {self._local.me.id}) > len(members):
