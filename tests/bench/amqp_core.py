@@ -36,6 +36,9 @@ class Sink:
     def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
         """Ignore the settlement."""
 
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        done(True)
+
     def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
         """Ignore the limit."""
 

@@ -1,4 +1,4 @@
-"""``python -m tests.sim.system.outdated_settings NAME``: a queue's leader has outdated metadata and loses nothing."""
+"""Simulates a queue leader with outdated metadata. The argument names the scenario."""
 
 from __future__ import annotations
 

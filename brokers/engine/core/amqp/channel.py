@@ -30,7 +30,7 @@ from brokers.engine.core.amqp.unacked import AckTimeoutMonitor, PositionGroups, 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.core.amqp.port import Delivery, Target
+    from brokers.engine.core.amqp.port import Delivery, Queue, Target
 
 _RETURN = m.encode(m.BasicReturn())[:-2]
 """The ``basic.return`` payload up to the exchange and routing key. The reply code is always 312 NO_ROUTE."""
@@ -360,21 +360,28 @@ class Channel:
         self._account_memory(-tx.rollback())
 
     def commit(self, tx: Transaction, done: Callable[[bool], None]) -> None:
-        """Publish the buffered messages, apply the acknowledgments once all are confirmed, then call ``done``.
+        """Publish the buffered messages, then apply the acknowledgments, and call ``done`` when all are committed.
 
         If a queue rejects a message, ``done`` gets False and no acknowledgment is applied. Messages that
-        other queues accepted are not rolled back.
+        other queues accepted are not rolled back. It also gets False if an acknowledgment's queue has crashed.
         """
 
-        def committed(is_success: bool) -> None:
+        def published(is_success: bool) -> None:
             if self.tx is not tx:
                 return  # the channel was closed in the meantime
-            if is_success:
-                for groups, outcome in tx.take_settlements(self.unacked):
-                    self.settle(groups, outcome)
-            done(is_success)
+            if not is_success:
+                done(False)
+                return
+            queues: dict[Queue, None] = {}
+            for groups, outcome in tx.take_settlements(self.unacked):
+                self.settle(groups, outcome)
+                queues.update((consumer.queue, None) for consumer, _ in groups)
+            tx.await_confirms(len(queues), partial(self.connection.call_isolated, done))
+            for queue in queues:
+                queue.commit_settlements(lambda is_committed: tx.on_confirmed(1, not is_committed))
+            tx.on_all_sent()
 
-        tx.begin_commit(committed)
+        tx.await_confirms(len(tx.publishes), published)
         self._send_held(tx)
 
     def _send_held(self, tx: Transaction) -> None:

@@ -89,7 +89,7 @@ def _require_tx(channel: Channel) -> Transaction:
 
 
 def _tx_commit(channel: Channel, method: m.TxCommit) -> None:
-    """Keep the channel busy until all queues have confirmed the transaction's messages."""
+    """Keep the channel busy until all queues have committed the transaction's messages and acknowledgments."""
     tx = _require_tx(channel)
     finish = channel.begin_wait()
 

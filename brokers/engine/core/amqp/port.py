@@ -60,6 +60,12 @@ class Queue(Protocol):
         This is on the hot path, so it must only enqueue the work.
         """
 
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        """Call ``done(True)`` once all earlier settlements are committed, or the queue is deleted.
+
+        Call ``done(False)`` if the queue has crashed, so that their outcome is unknown.
+        """
+
     def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
         """Apply a change of ``consumer.prefetch`` or ``consumer.granted_credit``.
 

@@ -1,8 +1,8 @@
 """Transaction mode: the publishes and acknowledgments that a channel buffers until ``tx.commit``.
 
 As in RabbitMQ, a transaction covers one channel. Unlike in RabbitMQ, acknowledgments take effect only after
-every queue has committed the publishes, and ``commit-ok`` follows. A crash during a commit can therefore
-duplicate messages but not lose them.
+every queue has committed the publishes. ``commit-ok`` follows when they are committed too. A crash during a commit
+can therefore duplicate messages but not lose them.
 """
 
 from __future__ import annotations
@@ -117,22 +117,22 @@ class Transaction:
         self._tags.clear()
         return size
 
-    def begin_commit(self, done: Callable[[bool], None]) -> None:
-        """Start a commit. ``done(is_success)`` is called once all messages are confirmed or rejected.
+    def await_confirms(self, count: int, done: Callable[[bool], None]) -> None:
+        """Start a phase of a commit. ``done(is_success)`` is called after ``count`` confirms or rejections.
 
         The pending count has one extra unit, which ``on_all_sent`` releases, so the commit cannot complete
         early.
         """
-        self._pending_confirms = len(self.publishes) + 1
+        self._pending_confirms = count + 1
         self._has_rejection = False
         self._done = done
 
     def on_all_sent(self) -> None:
-        """Record that all publishes of the commit have been passed to their queues."""
+        """Record that all publishes or settlements of the commit have been passed to their queues."""
         self.on_confirmed(1)
 
     def on_confirmed(self, count: int, is_rejected: bool = False) -> None:
-        """Record that ``count`` publishes were confirmed or rejected."""
+        """Record that ``count`` publishes, or the settlements of ``count`` queues, were confirmed or rejected."""
         self._has_rejection |= is_rejected
         self._pending_confirms -= count
         if not self._pending_confirms and self._done is not None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import KW_ONLY, InitVar, dataclass, field
+from itertools import chain, islice
 from typing import Final
 
 from brokers.engine.core.queue.intervals import IntervalSet
@@ -175,6 +176,21 @@ class Consumers:
             candidate = self.next()
             return candidate[0].effective_credit if candidate is not None else 0
         return self._total_credit
+
+    def credit_for(self, count: int, size: int) -> int:
+        """Return how many of ``count`` messages, ``size`` bytes in total, the consumers are certain to accept."""
+        if self.is_single_active:
+            candidate = self.next()
+            eligible: Iterable[ConsumerState] = () if candidate is None else candidate[:1]
+        else:
+            eligible = chain.from_iterable(self._eligible.values())
+        credit = 0
+        for consumer in islice(eligible, count):
+            if consumer.byte_credit >= size and self.can_send_to(consumer.key[0]):
+                credit += consumer.effective_credit
+                if credit >= count:
+                    return count
+        return credit
 
     def next(self) -> tuple[ConsumerState, int] | None:
         """Return the next consumer and the number of eligible consumers with its priority, or None."""

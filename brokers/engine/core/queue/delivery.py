@@ -374,8 +374,13 @@ class Dispatcher:
 
     @property
     def usable_credit(self) -> int:
-        """The number of new messages that would be delivered at once."""
+        """An upper bound for the number of new messages that would be delivered at once."""
         return 0 if self.is_gated or self.has_blocked_groups else self.consumers.total_credit
+
+    def count_deliverable(self, count: int, size: int) -> int:
+        """Return a lower bound for how many of ``count`` messages (``size`` bytes) would be delivered at once."""
+        # Any message may belong to a group that is busy.
+        return 0 if self.is_gated or self.groups is not None else self.consumers.credit_for(count, size)
 
     def has_demand(self) -> bool:
         """Return whether any consumer has credit."""

@@ -24,6 +24,7 @@ _PIECE_HEADER = Struct(">Q?II")
 
 _FIXED_LAYOUTS: dict[type[Any], Struct] = {
     m.Published: _TWO_INTEGERS,
+    m.CommitSettled: _TWO_INTEGERS,
     m.SettledTo: _TWO_INTEGERS,
     m.UnknownOrigin: _TWO_INTEGERS,
     m.AttachReader: Struct(">BQQQ?BQ"),

@@ -47,6 +47,14 @@ class DyingMessage(NamedTuple):
     body: bytes
 
 
+class _Admission(NamedTuple):
+    """The accepted part of a publish batch."""
+
+    messages: int
+    body_bytes: int
+    batch_bytes: int
+
+
 class ExpiryAndLimits:
     """Applies a queue's settings for one ``QueueLeader``. Times are Unix milliseconds from a steady clock.
 
@@ -93,9 +101,9 @@ class ExpiryAndLimits:
         self._dead_letters_paused_until = 0
         self._rejected_batches: deque[tuple[EntryMessages, int]] = deque()
         """``(batch, index of the first rejected message)`` for rejected publishes that must be dead-lettered."""
-        self._incoming: dict[int, tuple[int, int]] = {}
-        """Message count and body bytes of each proposed but unapplied publish entry, by log index."""
-        self._admitted: deque[tuple[int, int]] = deque()
+        self._incoming: dict[int, _Admission] = {}
+        """The proposed but unapplied publish entries, by log index."""
+        self._admitted: deque[_Admission] = deque()
         self._used_at = NEVER
         self._used = True
         self._parked_count = 0
@@ -153,24 +161,30 @@ class ExpiryAndLimits:
         if self.admits_everything or not self.settings.rejects_publishes:
             return None
         count = entries.batch_identity(batch)[2]
-        messages = sum(count for count, _ in (*self._incoming.values(), *self._admitted))
-        accepted = min(count, self._free_slots(messages))
+        accepted = self._count_within_length(count, len(batch))
         bodies = 0
         if self.settings.max_bytes is not None:
             accepted, bodies = self._count_fitting(batch, accepted)
-        self._admitted.append((accepted, bodies))
+        self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0))
         return accepted
 
-    def _free_slots(self, incoming: int) -> int:
+    def _count_within_length(self, count: int, size: int) -> int:
+        """Return how many of ``count`` messages fit. Those that consumers take at once never count as ready."""
         limit = self.settings.max_length
         if not limit:
-            return NEVER if limit is None else 0
-        dispatcher = self._dispatcher
-        return max(0, limit + dispatcher.usable_credit - dispatcher.ready - incoming)
+            return count if limit is None else 0
+        incoming = (*self._incoming.values(), *self._admitted)
+        state, ready = self._state, self._dispatcher.ready
+        excess = ready + sum(admission.messages for admission in incoming) + count - limit
+        if excess <= 0:
+            return count
+        size += sum(admission.batch_bytes for admission in incoming)
+        size += state.bytes * ready // max(1, state.messages)
+        return max(0, count - excess + self._dispatcher.count_deliverable(excess, size))
 
     def _count_fitting(self, batch: bytes, count: int) -> tuple[int, int]:
         limit = self.settings.max_bytes or 0
-        incoming = sum(size for _, size in (*self._incoming.values(), *self._admitted))
+        incoming = sum(admission.body_bytes for admission in (*self._incoming.values(), *self._admitted))
         room = limit - self._dispatcher.ready_bytes - incoming
         bodies = 0
         for accepted, size in enumerate(EntryMessages(batch).body_sizes(0, count)):

@@ -135,6 +135,7 @@ class QueueLeader:
     handlers: ClassVar[dict[type[m.Message], tuple[Callable[[QueueLeader], Any], Callable[..., None]]]] = {
         m.Publish: (attrgetter("_publishes"), Publishes.on_publish),
         m.Settle: (attrgetter("_settlements"), Settlements.on_settle),
+        m.CommitSettled: (attrgetter("_settlements"), Settlements.on_commit_settled),
         m.Attach: (attrgetter("_attachments"), Attachments.on_attach),
         m.Held: (attrgetter("_attachments"), Attachments.on_held),
         m.AttachReader: (attrgetter("_attachments"), Attachments.on_attach_reader),
@@ -420,7 +421,9 @@ class QueueLeader:
         ]
         if not settlements.pending:
             if outbox.settled_to or outbox.after_settlement:
-                outbox.schedule_settlement_replies(proposals, self.state.applied)
+                outbox.schedule_settlement_replies(
+                    proposals, self.state.applied, has_pending_requeues=bool(settlements.pending_returns)
+                )
             # The journal goes last, so that the events in it are committed no later than it is.
             journal = self.recorder.take(now, piggyback=bool(proposals))
             if journal is not None:

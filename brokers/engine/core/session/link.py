@@ -231,7 +231,9 @@ class QueueLink:
         """The number of accepted messages in each partly rejected batch, by its sequence number."""
         self._pending_settlements: dict[tuple[int, Outcome], list[int]] = {}
         self._settle_number = 0
-        self._unconfirmed_settlements: deque[m.Settle] = deque()
+        self._unconfirmed_settlements: deque[m.Settle | m.CommitSettled] = deque()
+        self._settlement_waiters: dict[int, Callable[[bool], None]] = {}
+        """The callbacks of ``commit_settlements``, by the number of their ``CommitSettled``."""
         self._consumers: dict[int, LinkedConsumer] = {}
         self.holders: dict[Channel, Consumer] = {}
         """One pseudo-consumer per channel, which holds all of the channel's unacked ``basic.get`` messages."""
@@ -448,6 +450,18 @@ class QueueLink:
         elif not self._has_scheduled_acks:
             self._has_scheduled_acks = True
             self._schedule_acks(self)
+
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        """See ``port.Queue``."""
+        if self.crashed or self._deleted:
+            done(self._deleted)
+            return
+        self._send_buffered()
+        self._settle_number += 1
+        message = m.CommitSettled(self.group, self._settle_number)
+        self._unconfirmed_settlements.append(message)
+        self._settlement_waiters[message.number] = done
+        self._send_to_leader(message)
 
     def release_acks(self) -> None:
         """Send the delayed acks with the next ``flush``."""
@@ -711,7 +725,9 @@ class QueueLink:
     def _on_settled_to(self, node: int, message: m.SettledTo) -> None:
         waiting = self._unconfirmed_settlements
         while waiting and waiting[0].number <= message.number:
-            waiting.popleft()
+            number = waiting.popleft().number
+            if number in self._settlement_waiters:
+                self._settlement_waiters.pop(number)(True)
 
     def _on_attached(self, node: int, message: m.Attached) -> None:
         linked = self._consumers.get(message.consumer)
@@ -845,6 +861,9 @@ class QueueLink:
             if linked.on_attached is not None:
                 linked.on_attached(None)
         canceled = [linked.consumer for linked in active if linked.on_attached is None]
+        waiters, self._settlement_waiters = self._settlement_waiters, {}
+        for on_settled in waiters.values():
+            on_settled(self._deleted)
         gets, self._gets = self._gets, {}
         for _, _, done in gets.values():
             done(None, 0)

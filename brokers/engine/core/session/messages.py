@@ -77,6 +77,16 @@ class Settle(NamedTuple):
     runs: list[Run]
 
 
+class CommitSettled(NamedTuple):
+    """Client's node to queue leader: commit the earlier ``Settle`` reports now, because a transaction waits.
+
+    It is numbered and answered like a ``Settle``.
+    """
+
+    group: int
+    number: int
+
+
 class SettledTo(NamedTuple):
     """Queue leader to client's node: the receiver's acks and rejects up to report ``number`` are committed."""
 
@@ -341,5 +351,6 @@ Message = (
     | Prepare
     | Prepared
     | Withdraw
+    | CommitSettled
 )
 """A type's index in this union is its code on the wire (see ``codec``). Add new types only at the end."""

@@ -27,11 +27,16 @@ class Outbox:
         """Log index of the last proposed entry."""
 
     def schedule_settlement_replies(
-        self, proposals: list[tuple[bytes, list[tuple[int, m.Message]]]], applied: int
+        self,
+        proposals: list[tuple[bytes, list[tuple[int, m.Message]]]],
+        applied: int,
+        *,
+        has_pending_requeues: bool,
     ) -> None:
         """Hold the replies to acks and rejects until the last pending log entry, if any, is committed."""
-        self.after_settlement[:0] = self.settled_to.items()
-        self.settled_to.clear()
+        if not has_pending_requeues:  # ``SettledTo`` covers requeues too.
+            self.after_settlement[:0] = self.settled_to.items()
+            self.settled_to.clear()
         if proposals:
             proposals[-1][1].extend(self.after_settlement)
         elif self.last_index > applied and self.after_settlement:

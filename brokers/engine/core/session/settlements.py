@@ -29,7 +29,7 @@ MAX_RUNS_PER_ENTRY = 1024
 ACK_INTERVAL_MS = 20
 """Acks are proposed at multiples of this interval.
 
-No client waits for them, and acking messages one by one would otherwise cost a consensus round each. The
+Only a transaction waits for them, and acking messages one by one would otherwise cost a consensus round each. The
 alignment lets all queues of a node share one round.
 """
 MAX_PENDING_ACKS = 256
@@ -160,6 +160,11 @@ class Settlements:
                 )
             if consumer.is_stopped and not consumer.unsettled:
                 self._dispatcher.detach(key)
+        self._outbox.settled_to[node] = m.SettledTo(self._group, message.number)
+
+    def on_commit_settled(self, node: int, message: m.CommitSettled) -> None:
+        if self.pending:
+            self.acks_due = 1  # Due at once.
         self._outbox.settled_to[node] = m.SettledTo(self._group, message.number)
 
     def add(self, outcome: SettleOutcome, runs: Iterable[Run]) -> None:

@@ -47,6 +47,9 @@ class ReplyQueue:
     def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
         """See ``port.Queue``. Replies need no acknowledgement."""
 
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        done(True)
+
 
 class Replies:
     """The reply addresses of this node's channels, and the routing of replies to other nodes.

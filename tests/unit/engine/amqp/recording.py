@@ -27,10 +27,18 @@ class RecordingQueue:
         self.limits: list[tuple[str, int]] = []
         self.promises: list[tuple[str, int]] = []
         self._limit_callbacks: list[Callable[[], None]] = []
+        self.settlement_waiters: list[Callable[[bool], None]] | None = None
+        """Set this to a list to commit settlements by hand."""
 
     def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
         if positions:
             self.settled.append((consumer.tag, list(positions), outcome))
+
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        if self.settlement_waiters is None:
+            done(True)
+        else:
+            self.settlement_waiters.append(done)
 
     def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
         if consumer.granted_credit is None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import cast
+
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.frames import method_frame
 from brokers.engine.core.amqp.port import Outcome
-from tests.unit.engine.amqp.recording import Client, delivery, open_client, publish
+from tests.unit.engine.amqp.recording import Client, RecordingQueue, delivery, open_client, publish
 
 
 def transactional_client() -> Client:
@@ -151,3 +154,18 @@ def test_update_secret_is_acknowledged() -> None:
     assert client.exchange(m.ConnectionUpdateSecret(b"new", "because"), channel=0) == [
         m.ConnectionUpdateSecretOk()
     ]
+
+
+def test_commit_waits_until_the_queue_has_committed_the_acks() -> None:
+    client = transactional_client()
+    consume_and_deliver(client, 2)
+    waiters: list[Callable[[bool], None]] = []
+    cast(RecordingQueue, client.broker.consumers[0].queue).settlement_waiters = waiters
+    assert client.exchange(m.BasicAck(1), m.TxCommit()) == []
+    waiters.pop()(True)
+    assert client.methods() == [(1, m.TxCommitOk())]
+    assert client.exchange(m.BasicAck(2), m.TxCommit()) == []
+    waiters.pop()(False)
+    [(_, close)] = client.methods()
+    assert isinstance(close, m.ChannelClose)
+    assert close.reply_code == 406

@@ -158,3 +158,30 @@ def test_acks_that_influence_dispatch_are_not_delayed(settings: QueueSettings) -
     scene = Scene(prefetch=100, message_count=1, settings=settings)
     scene.settle()
     assert scene.removed_count == 1
+
+
+@pytest.mark.parametrize("outcome", [Outcome.ACK, Outcome.REJECT, Outcome.REQUEUE])
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_transaction_waits_until_its_settlements_are_committed(outcome: Outcome, fails_over: bool) -> None:
+    scene = Scene(prefetch=100, message_count=1)
+    world, started_at = scene.world, scene.world.now
+    results: list[tuple[bool, int]] = []
+    scene.link.settle(cast(Consumer, scene.consumer), [scene.consumer.held.pop()], outcome)
+    scene.link.commit_settlements(lambda is_committed: results.append((is_committed, scene.removed_count)))
+    if fails_over:
+        world.wire.clear()
+        world.elect(3)
+    while not results:
+        assert world.step()
+    assert results == [(True, int(outcome is not Outcome.REQUEUE))]
+    assert fails_over or world.now == started_at
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+def test_a_transaction_ends_with_its_queue(crashed: bool) -> None:
+    link = Scene(prefetch=100, message_count=1).link
+    results: list[bool] = []
+    link.commit_settlements(results.append)
+    link.on_queue_closed(crashed=crashed)
+    link.commit_settlements(results.append)
+    assert results == [not crashed] * 2

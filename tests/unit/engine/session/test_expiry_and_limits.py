@@ -860,3 +860,25 @@ def test_delete_waits_until_a_no_ack_delivery_reaches_its_client() -> None:
     assert (queue.delivered(), blocking_counts(queue)) == ([0], [])
     queue.settle(ACK, 0)
     assert (blocking_counts(queue), queue.leader.closed) == ([0], True)
+
+
+def test_credit_beyond_the_byte_window_does_not_raise_the_max_length() -> None:
+    queue = Queue(max_length=2, overflow="reject-publish")
+    queue.consume(credit=1000)
+    queue.publish(*[b"m"] * 10)
+    assert len(queue.delivered()) == 10
+    for _ in range(4):  # The consumer's socket never drains.
+        queue.publish(*[bytes(1 << 20)] * 6)
+    assert queue.leader.dispatcher.ready == 2
+
+
+def test_a_restored_expires_policy_starts_a_new_period() -> None:
+    queue = Queue(expires=1000)
+    queue.leader.limits.configure(QueueSettings())
+    queue.wait(5000)
+    queue.leader.limits.configure(queue.settings)
+    queue.run_until_idle()
+    queue.wait(999)
+    assert not queue.leader.closed
+    queue.wait(1)
+    assert queue.leader.closed

@@ -382,3 +382,13 @@ class GroupsModel(RuleBasedStateMachine):
 
 TestGroupsModel = GroupsModel.TestCase
 TestGroupsModel.settings = settings(stateful_step_count=40, deadline=None)
+
+
+@pytest.mark.parametrize("overflow", ["drop-head", "reject-publish", "reject-publish-dlx"])
+@pytest.mark.parametrize("limit", ["max_length", "max_length_bytes"])
+def test_a_burst_of_one_group_does_not_exceed_the_limit(overflow: str, limit: str) -> None:
+    queue = GroupedQueue("key", overflow=overflow, **{limit: 10})
+    queue.consume(credit=1000)
+    queue.send(*["one"] * 500)
+    assert queue.delivered() == [0]
+    assert 9 <= queue.leader.dispatcher.ready <= 10
