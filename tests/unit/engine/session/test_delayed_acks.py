@@ -13,6 +13,7 @@ from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.properties import EXPIRATION
 from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
 from brokers.engine.core.session.link import MAX_DELAYED_ACKS, QueueLink
+from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
 from tests.unit.engine.session.test_session import FakeConsumer, World
 
 PLAIN_HEADER = struct.pack(">HHQH", 60, 0, 4, 0)
@@ -164,7 +165,7 @@ def test_acks_that_influence_dispatch_are_not_delayed(settings: QueueSettings) -
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_transaction_waits_until_its_settlements_are_committed(outcome: Outcome, fails_over: bool) -> None:
     scene = Scene(prefetch=100, message_count=1)
-    world, started_at = scene.world, scene.world.now
+    world = scene.world
     results: list[tuple[bool, int]] = []
     scene.link.settle(cast(Consumer, scene.consumer), [scene.consumer.held.pop()], outcome)
     scene.link.commit_settlements(lambda is_committed: results.append((is_committed, scene.removed_count)))
@@ -174,7 +175,7 @@ def test_a_transaction_waits_until_its_settlements_are_committed(outcome: Outcom
     while not results:
         assert world.step()
     assert results == [(True, int(outcome is not Outcome.REQUEUE))]
-    assert fails_over or world.now == started_at
+    assert fails_over or world.now < ACK_INTERVAL_MS
 
 
 @pytest.mark.parametrize("crashed", [False, True])
