@@ -13,6 +13,7 @@ from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.properties import EXPIRATION
 from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
 from brokers.engine.core.session.link import MAX_DELAYED_ACKS, QueueLink
+from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
 from tests.unit.engine.session.test_session import FakeConsumer, World
 
 PLAIN_HEADER = struct.pack(">HHQH", 60, 0, 4, 0)
@@ -158,3 +159,30 @@ def test_acks_that_influence_dispatch_are_not_delayed(settings: QueueSettings) -
     scene = Scene(prefetch=100, message_count=1, settings=settings)
     scene.settle()
     assert scene.removed_count == 1
+
+
+@pytest.mark.parametrize("outcome", [Outcome.ACK, Outcome.REJECT, Outcome.REQUEUE])
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_transaction_waits_until_its_settlements_are_committed(outcome: Outcome, fails_over: bool) -> None:
+    scene = Scene(prefetch=100, message_count=1)
+    world = scene.world
+    results: list[tuple[bool, int]] = []
+    scene.link.settle(cast(Consumer, scene.consumer), [scene.consumer.held.pop()], outcome)
+    scene.link.commit_settlements(lambda is_committed: results.append((is_committed, scene.removed_count)))
+    if fails_over:
+        world.wire.clear()
+        world.elect(3)
+    while not results:
+        assert world.step()
+    assert results == [(True, int(outcome is not Outcome.REQUEUE))]
+    assert fails_over or world.now < ACK_INTERVAL_MS
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+def test_a_transaction_ends_with_its_queue(crashed: bool) -> None:
+    link = Scene(prefetch=100, message_count=1).link
+    results: list[bool] = []
+    link.commit_settlements(results.append)
+    link.on_queue_closed(crashed=crashed)
+    link.commit_settlements(results.append)
+    assert results == [not crashed] * 2
