@@ -56,6 +56,22 @@ def test_client_histories_match_the_model(scenario: str, seed: int) -> None:
     simulate("--workload", "history", "--scenario", scenario, "--seed", str(seed), "--usual-thresholds")
 
 
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [
+        ("policies", 8),
+        ("policies", 13),
+        ("scattered", 9),
+        ("one-intact", 5),
+        ("bad-writes", 26),
+        ("settled", 6),
+        ("destroyed", 22),
+    ],
+)
+def test_recovery_loses_no_confirmed_message(scenario: str, seed: int) -> None:
+    assert f"seed {seed}: {scenario}," in simulate("--workload", "recovery", "--seed", str(seed))
+
+
 def test_a_delete_on_a_lagging_node_reaches_the_redeclared_queue() -> None:
     simulate("--workload", "history", "--seed", "500340", "--usual-thresholds")
 

@@ -88,8 +88,6 @@ class DiskDamage:
         self.destroyed_messages: set[int] = set()
         self.destroyed_queues: set[str] = set()
         """The queues that have lost every copy of a record."""
-        self.is_loss_countable = True
-        """False if the damage has also destroyed the evidence of how many messages were lost."""
         self.is_metadata_destroyed = False
 
     def prepare(self) -> None:
@@ -169,7 +167,7 @@ class DiskDamage:
         if roll < 0.2:
             destroyed = self._lose_write(records, is_misdirected=roll < 0.1)
             # The node cannot know whether the unreadable bytes held metadata.
-            self.is_metadata_destroyed, self.is_loss_countable = True, False
+            self.is_metadata_destroyed = True
             self.destroyed_queues.update(self._queues.values())
         elif roll < 0.35 and snapshots:
             destroyed = [self._rng.choice([*snapshots.values()])]

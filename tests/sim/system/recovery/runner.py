@@ -12,7 +12,6 @@ from typing import Any
 from brokers.engine.core.raft.messages import Message as RaftMessage
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.core.raft.types import ChangeRefused
-from brokers.engine.storage.errors import StorageError
 from tests.sim.system.history.runner import Options, TracebackCollector
 from tests.sim.system.loop import Loop
 from tests.sim.system.machine import patch_attributes
@@ -61,6 +60,7 @@ class Run:
         self._damage = DiskDamage(self.world, self.model, self.scenario, self._note)
         self._salvaged: dict[str, int] = {}
         """The number of messages that were reported as lost, by salvaged queue."""
+        self._is_count_exact = True
 
     def _note(self, event: str) -> None:
         self.events.append(f"{self.world.loop.now:8.3f} {event}")
@@ -76,12 +76,15 @@ class Run:
         except RecoveryViolation as violation:
             return violation
         except Exception as error:
-            if isinstance(error, StorageError) and self._damage.is_metadata_destroyed:
-                self._note(f"the node refuses to start: {error}")
+            if self._damage.is_metadata_destroyed and self._is_metadata_loss_reported():
+                self._note("the nodes report the loss of the metadata and do not serve clients")
                 return None
             return RecoveryViolation("available", "".join(traceback.format_exception(error, limit=-6)))
         errors = self.world.errors.messages if self.scenario is Scenario.POLICIES else tracebacks.tracebacks
         return RecoveryViolation("errors", errors[0]) if errors else None
+
+    def _is_metadata_loss_reported(self) -> bool:
+        return any(str(METADATA_GROUP) in node.repairs.data_loss for node in self.world.nodes.values())
 
     async def _simulate(self) -> None:
         world, rng = self.world, self._rng
@@ -246,7 +249,7 @@ class Run:
             if not missing:
                 return
             reported = self._salvaged.get(queue, -1)
-            is_reported = reported >= (len(missing) if self._damage.is_loss_countable else 0)
+            is_reported = reported >= (len(missing) if self._is_count_exact else 0)
             if is_reported and all(message.id in self._damage.destroyed_messages for message in missing):
                 return
             if self.world.loop.now > deadline:
@@ -266,6 +269,8 @@ class Run:
         if any(row["name"] == queue and row["is_fenced"] for row in report["queues"]):
             result: Any = await self.world.call("salvage_queue", {"vhost": "/", "name": queue})
             self._salvaged[queue] = self._salvaged.get(queue, 0) + result["lost_messages"]
+            # Without the start of a lost entry, the node can report only a lower bound.
+            self._is_count_exact &= result["is_exact"]
             self._note(f"salvaged {queue}: {result}")
 
     async def _check_history(self) -> None:
