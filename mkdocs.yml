@@ -70,6 +70,7 @@ nav:
       - Backups:
           - backups.md
           - point-in-time-restore.md
+          - disk-damage.md
       - Access:
           - access.md
           - tls.md

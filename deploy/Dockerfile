@@ -49,7 +49,7 @@ USER 999:999
 VOLUME /var/lib/rabbitmq
 # AMQP with and without TLS, the console, the management API with and without TLS, Prometheus, and the cluster port.
 EXPOSE 5671 5672 8000 15671 15672 15692 25672
-HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["mqconsole", "cluster", "health", "ready"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["mqconsole", "cluster", "health", "serving"]
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
 # Everything above is independent of the source code, so a rebuild reuses it.

@@ -14,7 +14,7 @@ x-mqconsole: &mqconsole
   security_opt: [no-new-privileges]
   stop_grace_period: 60s
   healthcheck:
-    test: [CMD, mqconsole, cluster, health, ready]
+    test: [CMD, mqconsole, cluster, health, serving]
     interval: 10s
     timeout: 15s
     start_period: 5m

@@ -42,6 +42,7 @@ Capability = Literal[
     "report_replica_lag",  # Reports how far replicas are behind their leader.
     "report_node_load",  # Reports the CPU and disk load of nodes.
     "read_node_logs",
+    "repair_disk",  # Scans the disks of nodes, and salvages queues that have lost records.
 ]
 Fault = Literal["kill", "pause", "resume"]
 

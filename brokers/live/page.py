@@ -96,6 +96,8 @@ class Page:
     """The dataclass or attribute names of ``records``, if the page is a table with CSV export."""
     partials: ClassVar[Sequence[str]] = ()
     """The partial templates that are rendered again on every update that affects the page."""
+    poll_interval_s: ClassVar[float] = 1.5
+    """The time between the queries of ``query_cluster``."""
     changes_with: ClassVar[Sequence[str]] = ()
     """The kinds of change (``Delta`` field names) that make the page render again. Empty means all of them."""
     is_blocking = False
@@ -211,16 +213,6 @@ class Page:
         """The alerts partial of the base layout, which every page updates when alerts or operations change."""
         return Part("layout/_alerts.html", depends_on=self.feed_version)
 
-
-class PollingPage(Page):
-    """A page that queries its cluster. HTTP requests wait; live updates use the cached result."""
-
-    poll_interval_s: ClassVar[float] = 1.5
-    changes_with: ClassVar[Sequence[str]] = ("tick", "feed")
-
-    def parts(self, context: Context) -> Iterator[Part | Rows]:
-        return super().parts(context) if context["is_loaded"] else iter(())
-
     def query_cluster(self, query_key: Hashable, fetch: Callable[[], Any]) -> dict[str, Any]:
         """Run or look up the query ``fetch``, which ``query_key`` identifies within the cluster.
 
@@ -241,6 +233,15 @@ class PollingPage(Page):
         if result is None:
             return {"is_loaded": False, "query_result": None, "error_message": ""}
         return {"is_loaded": True, "query_result": result.value, "error_message": result.error_message}
+
+
+class PollingPage(Page):
+    """A page that queries its cluster. HTTP requests wait; live updates use the cached result."""
+
+    changes_with: ClassVar[Sequence[str]] = ("tick", "feed")
+
+    def parts(self, context: Context) -> Iterator[Part | Rows]:
+        return super().parts(context) if context["is_loaded"] else iter(())
 
 
 MAX_FEED_ITEMS: Final = 8

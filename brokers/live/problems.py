@@ -10,7 +10,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from brokers.adapters.health import Check, Health, Link
-from brokers.adapters.types import Node
+from brokers.adapters.types import Node, Queue
 from brokers.live.ranking import QueueFilter
 from brokers.live.state import State
 
@@ -38,7 +38,8 @@ def find_problems(state: State) -> list[Problem]:
     """Return the current problems, whether or not an alert has fired for them."""
     if state.connection_error is not None:
         return []
-    problems = [
+    problems = list(damage_problems(state))
+    problems += [
         Problem(text, "nodes") for node in state.nodes.copy().values() for text in _node_problems(node)
     ]
     if state.is_stale:
@@ -64,8 +65,26 @@ def _node_problems(node: Node) -> Iterator[str]:
         yield _("{node} cannot reach {peers} directly.").format(
             node=node.name, peers=_format_names(list(node.relayed))
         )
-    if node.fenced:
+    if node.fenced.keys() - node.data_loss.keys():
         yield _("{node} has fenced replicas.").format(node=node.name)
+
+
+def has_data_loss(state: State, queue: Queue) -> bool:
+    """Return whether a queue is fenced because of a damaged disk, and not because of an internal error."""
+    return queue.state == "fenced" and any(
+        str(queue.group) in node.data_loss for node in state.nodes.copy().values()
+    )
+
+
+def damage_problems(state: State) -> Iterator[Problem]:
+    """Yield the losses and the damaged disks of all nodes."""
+    for node in state.nodes.copy().values():
+        for description in list(node.data_loss.values())[:MAX_NAMES]:
+            text = _("Data loss on {node}: {description}")
+            yield Problem(text.format(node=node.name, description=description), "nodes")
+        if node.damage_totals.get("found") and not node.data_loss:
+            text = _("{node} has found damaged records. Its disk may be failing.")
+            yield Problem(text.format(node=node.name), "nodes")
 
 
 def health_problems(health: Health) -> Iterator[Problem]:

@@ -24,8 +24,9 @@ def add_subcommands(subcommands: Subcommands) -> None:
     health = subcommands.add("health", "run a liveness or readiness probe", "Exits with status 0 or 1.")
     health.add_argument(
         "probe",
-        choices=("live", "ready"),
-        help="live: running, or waiting for other machines; ready: serving clients",
+        choices=("live", "serving", "ready"),
+        help="live: running, or waiting for other machines; serving: serving clients; "
+        "ready: serving clients, and no node reports data loss",
     )
     prepare = subcommands.add(
         "prepare-stop",
@@ -47,10 +48,13 @@ def run(home: Path, options: Mapping[str, Any]) -> int:
     if options["action"] == "health":
         from brokers.supervisor.health import Unhealthy, check_live, check_ready
 
+        probe = options["probe"]
         try:
-            print((check_live if options["probe"] == "live" else check_ready)(home))
+            print(
+                check_live(home) if probe == "live" else check_ready(home, allow_data_loss=probe == "serving")
+            )
         except Unhealthy as error:
-            return _fail(f"not {options['probe']}: {error}")
+            return _fail(f"not {probe}: {error}")
     else:
         from brokers.supervisor.stop_preparation import StillNeeded, prepare_stop
 

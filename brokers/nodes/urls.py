@@ -16,6 +16,7 @@ from brokers.nodes.views.nodes import (
     RemoveNodeView,
     RestartView,
     ReturnNodeToServiceView,
+    ScanDiskView,
     SpreadReplicasView,
     UpgradeView,
     UsageView,
@@ -45,5 +46,6 @@ urlpatterns = [
     path("nodes/<name:node>/return/", ReturnNodeToServiceView.as_view(), name="node-resume"),
     path("nodes/<name:node>/restart/", RestartView.as_view(), name="node-restart"),
     path("nodes/<name:node>/kill/", KillView.as_view(), name="node-kill"),
+    path("nodes/<name:node>/scan/", ScanDiskView.as_view(), name="node-scan"),
     path("nodes/<name:node>/remove/", RemoveNodeView.as_view(), name="node-remove"),
 ]

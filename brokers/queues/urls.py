@@ -7,6 +7,7 @@ from brokers.queues.views.actions import (
     DeleteQueueView,
     FailoverView,
     PurgeView,
+    SalvageView,
     TransferLeadersView,
 )
 from brokers.queues.views.lag import LagPage
@@ -29,4 +30,5 @@ urlpatterns = [
     path("queues/<name:vhost>/<name:name>/purge/", PurgeView.as_view(), name="queue-purge"),
     path("queues/<name:vhost>/<name:name>/delete/", DeleteQueueView.as_view(), name="queue-delete"),
     path("queues/<name:vhost>/<name:name>/failover/", FailoverView.as_view(), name="failover"),
+    path("queues/<name:vhost>/<name:name>/salvage/", SalvageView.as_view(), name="queue-salvage"),
 ]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError
 from brokers.engine.control.client import CallTimeoutError, ControlClient
@@ -49,8 +50,11 @@ def check_live(home: Path) -> str:
     return f"mqconsole {holder.command} is running"
 
 
-def check_ready(home: Path) -> str:
+def check_ready(home: Path, *, allow_data_loss: bool = False) -> str:
     """Return a status line, or raise ``Unhealthy`` unless this machine's nodes serve clients and vote.
+
+    Data loss on any node also fails the check. Orchestrators pass ``allow_data_loss``, because a failed probe
+    takes a node's intact queues out of service, too.
 
     For a console without nodes, check its web server instead. It stays ready while the cluster is down, when
     operators need it most.
@@ -65,12 +69,23 @@ def check_ready(home: Path) -> str:
             own_row = next((row for row in status["nodes"] if row["name"] == node.name), None)
             if own_row is None:
                 raise Unhealthy(f"{node.name} is not a member of the cluster")
+            if not allow_data_loss and (losses := describe_data_loss(status)):
+                raise Unhealthy("\n".join(losses))
             _require_serving(parse_row(Node, own_row))
     except ConfigError as error:
         raise Unhealthy(_read_formation_status(home) or str(error)) from error
     except ControlError as error:
         raise Unhealthy(error.text) from error
     return f"serving clients: {', '.join(node.name for node in config.local_nodes)}"
+
+
+def describe_data_loss(snapshot: Mapping[str, Any]) -> list[str]:
+    """Return a line for each replica that needs a record without an intact copy."""
+    return [
+        f"data loss on {node['name']}: {description}"
+        for node in snapshot["nodes"]
+        for description in node.get("data_loss", {}).values()
+    ]
 
 
 def _require_supervisor(home: Path) -> LockHolder:

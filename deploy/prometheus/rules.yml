@@ -302,6 +302,22 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} (cluster {{ $labels.cluster }}) has an fsync latency of {{ $value | humanizeDuration }}."
           runbook_url: https://mq.example.org/runbooks/fsync-slow/
+      - alert: MqconsoleDataLoss
+        expr: mqconsole_node_replicas_with_data_loss > 0
+        labels:
+          severity: critical
+          rule: data-loss
+        annotations:
+          summary: "Node {{ $labels.node }} (cluster {{ $labels.cluster }}) has lost data on a damaged disk."
+          runbook_url: https://mq.example.org/runbooks/data-loss/
+      - alert: MqconsoleDiskDamaged
+        expr: mqconsole_node_damaged_records_found_total > 0
+        labels:
+          severity: warning
+          rule: disk-damaged
+        annotations:
+          summary: "Node {{ $labels.node }} (cluster {{ $labels.cluster }}) has found damaged records on its disk."
+          runbook_url: https://mq.example.org/runbooks/disk-damaged/
       - alert: MqconsoleLinkBroken
         expr: mqconsole_node_broken_links > 0
         for: 10s

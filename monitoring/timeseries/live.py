@@ -188,6 +188,9 @@ def node_values(node: Node) -> Values:
         "clock_skew": None if node.clock_skew is None else abs(node.clock_skew),
     }
     metrics |= {name: float(value) for name, value in reported.items() if value is not None}
+    if node.damaged_records is not None:
+        metrics["damage_found"] = float(node.damage_totals.get("found", 0))
+        metrics["data_loss"] = float(len(node.data_loss))
     if node.has_alarm("memory") is not None:
         metrics["alarm"] = float(bool(node.alarms))
     if node.memory is not None and node.memory_limit:

@@ -93,6 +93,8 @@ _METRICS: Final = (
     Metric(45, "clock_skew", _("Clock skew"), "seconds", _NODE),
     Metric(46, "certificate_days", _("Time to certificate expiry"), "days", _NODE, worst="min"),
     Metric(47, "broken_links", _("Broken links"), "count", _NODE),
+    Metric(48, "damage_found", _("Damaged records"), "count", _NODE),
+    Metric(49, "data_loss", _("Replicas with data loss"), "count", _NODE),
     Metric(60, "answers", _("Reachable"), "flag", _CLUSTER, worst="min"),
     Metric(61, "nodes", _("Nodes"), "count", _CLUSTER),
     Metric(62, "nodes_running", _("Running nodes"), "count", _CLUSTER, worst="min"),

@@ -78,6 +78,13 @@ class NodeDetail(ResponseSchema):
     alarms: list[str] = Field(description="Active resource alarms: `memory`, `disk`.")
     fenced: dict[str, str] = Field(description="The reason for each fenced replica, by Raft group.")
     repairing: int | None = Field(description="Replicas that are being rebuilt from their leaders.")
+    scan_progress: float | None = Field(description="Progress of the running disk scan, from 0 to 1.")
+    scan_finished_at: float | None = Field(description="Unix time at which the last disk scan finished.")
+    damaged_records: int | None = Field(description="Damaged log records that are not repaired yet.")
+    damage_totals: dict[str, int] = Field(description="Disk scan and repair counters since the node started.")
+    data_loss: dict[str, str] = Field(
+        description="The loss of each replica without an intact copy, by group."
+    )
     learning: int | None = Field(description="New replicas that are catching up and do not vote yet.")
     catching_up: bool = Field(description="The node has started, but some of its replicas do not vote yet.")
     joining: bool = Field(description="The node was added to the cluster but has not started yet.")

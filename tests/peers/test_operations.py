@@ -57,11 +57,12 @@ UNSUPPORTED_BY_RABBITMQ: Final = {
         "stop-demo",
     ),
     *("break-demo", "pause-queue", "pause-queue-many", "resume-queue", "resume-queue-many"),
+    *("salvage-queue", "scan-disk"),
 }
 UNSUPPORTED: Final = {
     # Two apply only to RabbitMQ; the others need several machines (see the machine and upgrade tests in
-    # tests/cluster).
-    "embedded": {"keep-history", "consolidate-nodes", "convert-to-quorum", "upgrade"},
+    # tests/cluster), or a damaged disk (tests/cluster/test_salvage_command.py).
+    "embedded": {"salvage-queue", "keep-history", "consolidate-nodes", "convert-to-quorum", "upgrade"},
     "3.10": {*UNSUPPORTED_BY_RABBITMQ, "change-replicas", "spread-replicas"},
     "4.2": UNSUPPORTED_BY_RABBITMQ,
 }
@@ -545,6 +546,17 @@ def _(trial: Trial) -> None:
     until(lambda: nodes.balance().moves, "leadership is unbalanced")
     assert trial.run()["moved"]
     until(lambda: nodes.balance().even, "leadership is balanced")
+
+
+@example("scan-disk")
+def _(trial: Trial) -> None:
+    trial.run(node=trial.adapter.snapshot().nodes[0].name)
+
+
+@example("salvage-queue")
+def _(trial: Trial) -> None:
+    _fill_and_get_leader(trial)
+    trial.run(vhost=VHOST, name=trial.kind, accept_risks=["loss"])  # An intact queue is never rebuilt.
 
 
 @example("set-auto-rebalance")

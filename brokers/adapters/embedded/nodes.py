@@ -10,15 +10,19 @@ from typing import Any, Final
 from brokers.adapters.embedded.calls import COMMIT_TIMEOUT_S, Call, ControlCalls, queue_params
 from brokers.adapters.embedded.processes import find_node_process, signal_node
 from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
+from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import (
     Balance,
     DrainStatus,
     LeaderMove,
     LogQuery,
+    LostRecord,
     NodeLog,
     Nodes,
     NodeUsage,
     Process,
+    QueueDamage,
+    SalvageResult,
 )
 from brokers.adapters.types import QueueKey
 from brokers.engine.config import ClusterConfig, ConfigError
@@ -31,6 +35,8 @@ from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
 
 SERVING_STATES: Final = ("running", "draining")
+SALVAGE_TIMEOUT_S: Final = 3600.0
+"""A salvage copies every message of the queue."""
 NO_LOCAL_NODES: Final = gettext_noop(
     "This console runs on a machine without nodes. To add a node, start another container or machine."
 )
@@ -165,6 +171,29 @@ class EmbeddedNodes(ControlCalls, Nodes):
             _("node %s would not be restarted after it stops, so it was left running") % process.node
         )
         signal_node(self._home, process.node, process.pid, "kill")
+
+    def start_disk_scan(self, node: str) -> None:
+        self._call("start_disk_scan", {}, node=node)
+
+    def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
+        wanted = {"kind": "queue", **queue_params(queue)}
+        reports = [
+            parse_row(QueueDamage, row, records=_parse_records(row))
+            for node in self._call("snapshot", {"queues": False})["nodes"]
+            if node.get("data_loss") and node["state"] != "down"
+            for row in self._call("damage_report", {}, timeout=COMMIT_TIMEOUT_S, node=node["name"])["queues"]
+            if row["is_fenced"] and wanted.items() <= row.items()
+        ]
+        return min(reports, key=lambda report: (not report.is_exact, report.lost_messages), default=None)
+
+    def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> SalvageResult:
+        params = {**queue_params(queue), "dry_run": dry_run, "force": force}
+        row = self._call("salvage_queue", params, timeout=SALVAGE_TIMEOUT_S)
+        return parse_row(SalvageResult, row, records=_parse_records(row))
+
+
+def _parse_records(row: Mapping[str, Any]) -> tuple[LostRecord, ...]:
+    return tuple(parse_row(LostRecord, record) for record in row["records"])
 
 
 def _replica_params(queue: QueueKey, node: str) -> dict[str, Any]:

@@ -6,7 +6,11 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.types import QueueKey
+from brokers.engine.control.damage_rows import LostRecord as LostRecord
+from brokers.engine.control.damage_rows import QueueDamage as QueueDamage
+from brokers.engine.control.damage_rows import SalvageResult as SalvageResult
 from brokers.engine.control.log_rows import LEVELS as LEVELS
 from brokers.engine.control.log_rows import MAX_SEARCH_CHARS as MAX_SEARCH_CHARS
 from brokers.engine.control.log_rows import LogQuery as LogQuery
@@ -122,4 +126,20 @@ class Nodes(ABC):
         """Kill a node's process, so that its supervisor starts a new one.
 
         Raises ``RequestRejected`` if the process has exited, cannot be signaled or is not supervised.
+        """
+
+    @abstractmethod
+    def start_disk_scan(self, node: str) -> None:
+        """Start the background scan of a node's log, unless it is already running."""
+
+    @abstractmethod
+    def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
+        """Return the loss of the least damaged replica, or None unless the queue is fenced for data loss."""
+
+    @abstractmethod
+    def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> SalvageResult:
+        """Rebuild a fenced queue from its intact messages, which can take minutes.
+
+        Raises ``RequestRejected`` if a replica can serve the queue. Without ``force`` or ``dry_run``, it is also
+        raised if a replica is unreachable.
         """

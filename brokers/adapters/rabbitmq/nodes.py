@@ -15,6 +15,7 @@ from brokers.adapters.errors import (
     TemporarilyUnavailable,
 )
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import (
     Balance,
     DrainStatus,
@@ -189,6 +190,15 @@ class RabbitMQNodes(Nodes):
 
     def kill(self, process: Process) -> NoReturn:
         raise RequestRejected(UNSUPPORTED_REASONS["restart_node"])
+
+    def start_disk_scan(self, node: str) -> NoReturn:
+        raise RequestRejected(UNSUPPORTED_REASONS["repair_disk"])
+
+    def queue_damage(self, queue: SourceKey) -> None:
+        return None
+
+    def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> NoReturn:
+        raise RequestRejected(UNSUPPORTED_REASONS["repair_disk"])
 
 
 def _replicas_path(queue: QueueKey) -> tuple[str, ...]:

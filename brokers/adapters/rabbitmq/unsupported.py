@@ -43,6 +43,7 @@ UNSUPPORTED_REASONS: Final[Mapping[Capability, str]] = {
     "report_replica_lag": _("RabbitMQ does not report replica lag"),
     "report_node_load": _("RabbitMQ does not report the CPU and disk load of its nodes"),
     "read_node_logs": LOGS_UNSUPPORTED,
+    "repair_disk": _("RabbitMQ cannot scan its disks or salvage a damaged queue"),
     "transfer_leadership": TRANSFER_UNSUPPORTED,
     "drain": _(
         "RabbitMQ's management API cannot drain a node. Let the console run RabbitMQ's commands (Settings, "

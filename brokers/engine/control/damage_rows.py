@@ -17,6 +17,13 @@ class LostRecord:
     published_at: float | None = None
     """Unix time at which the messages were published, if known."""
 
+    @property
+    def positions(self) -> str:
+        """The range of positions as text, or an empty string if it is unknown."""
+        if self.first is None:
+            return ""
+        return str(self.first) if self.last in (None, self.first) else f"{self.first}-{self.last}"
+
 
 @dataclass(frozen=True, slots=True)
 class QueueDamage:

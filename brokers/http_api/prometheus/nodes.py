@@ -30,6 +30,15 @@ def _counter(name: str, help: str, *names: str, labels: Mapping[str, str] | None
     return NodeMetric(name, help, _total(*names), COUNTER, labels or {})
 
 
+def _damage_counter(name: str, help: str, key: str) -> NodeMetric:
+    return NodeMetric(
+        name,
+        help,
+        lambda node: None if node.damaged_records is None else node.damage_totals.get(key, 0),
+        COUNTER,
+    )
+
+
 def _global_counter(name: str, help: str, *names: str) -> NodeMetric:
     return _counter(f"global_messages_{name}_total", help, *names, labels=AMQP_LABELS)
 
@@ -256,5 +265,29 @@ EXTRA_METRICS: Final = (
     ),
     NodeMetric("node_cpu_ratio", "CPU usage (1 is one full core)", lambda node: node.cpu),
     NodeMetric("node_elections_total", "Elections started by the node", lambda node: node.elections, COUNTER),
+    NodeMetric(
+        "node_disk_scan_progress_ratio", "Progress of the running disk scan", lambda node: node.scan_progress
+    ),
+    NodeMetric(
+        "node_disk_scan_finished_timestamp_seconds",
+        "Time at which the last complete disk scan finished",
+        lambda node: node.scan_finished_at,
+    ),
+    _damage_counter("node_disk_scanned_bytes_total", "Bytes verified by disk scans", "scanned_bytes"),
+    _damage_counter("node_damaged_records_found_total", "Damaged log records found", "found"),
+    _damage_counter("node_damaged_records_repaired_total", "Records repaired from a copy", "repaired"),
+    _damage_counter(
+        "node_damaged_records_discarded_total", "Damaged records that held only history", "discarded"
+    ),
+    NodeMetric(
+        "node_unrepaired_records",
+        "Damaged log records that are not repaired",
+        lambda node: node.damaged_records,
+    ),
+    NodeMetric(
+        "node_replicas_with_data_loss",
+        "Replicas that need a record without an intact copy",
+        lambda node: None if node.damaged_records is None else len(node.data_loss),
+    ),
 )
 """Metrics that have no RabbitMQ equivalent."""

@@ -193,10 +193,13 @@ def check_metadata(request: Request) -> Response:
 @routes.add("GET", "healthchecks/node")
 @routes.add("GET", "healthchecks/node/{name}")
 def check_node(request: Request, name: str | None = None) -> Response:
-    """Check that a node is running and has no resource alarm."""
+    """Check that a node is running and has no resource alarm and no data loss."""
     overview, name = request.cluster.call("overview"), name or request.cluster.node
     if (problem := _outage(overview, name)) is not None:
         return _failed(problem)
+    if groups := find_node(overview, name).get("data_loss"):
+        damaged = [row for row in request.cluster.snapshot()["queues"] if str(row["group"]) in groups]
+        return _failed(f"{name} has lost data on a damaged disk", queues=_queue_references(request, damaged))
     return _check_alarms([find_node(overview, name)], "on the node")
 
 

@@ -27,6 +27,7 @@ from brokers.supervisor.background import start_in_background, stop_in_backgroun
 from brokers.supervisor.daemon import run_nodes
 from brokers.supervisor.diagnosis import diagnose
 from brokers.supervisor.forced_recovery import RecoveryFailed, new_report, recover
+from brokers.supervisor.health import describe_data_loss
 from brokers.supervisor.home import HomeError
 from brokers.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 from brokers.supervisor.supervisor import StartFailed
@@ -35,6 +36,8 @@ EXIT_NOT_RUNNING = 3
 """Exit status of ``status`` when no node responds, as the LSB specifies for init scripts."""
 EXIT_NO_MAJORITY = 2
 """Exit status of ``status`` when nodes respond, but the cluster or a queue has no majority."""
+EXIT_DATA_LOSS = 4
+"""Exit status of ``status`` when a replica needs a record that has no intact copy."""
 
 
 class Command(StandaloneCommand):
@@ -52,8 +55,8 @@ class Command(StandaloneCommand):
         status = subcommands.add(
             "status",
             "show the nodes and queues",
-            f"Exits with status {EXIT_NO_MAJORITY} if the cluster or a queue has no majority, and with status "
-            f"{EXIT_NOT_RUNNING} if no node responds.",
+            f"Exits with status {EXIT_NO_MAJORITY} if the cluster or a queue has no majority, with status "
+            f"{EXIT_NOT_RUNNING} if no node responds, and with status {EXIT_DATA_LOSS} on data loss.",
         )
         status.add_argument("--json", action="store_true", help="print the result as JSON")
 
@@ -93,6 +96,15 @@ class Command(StandaloneCommand):
             help="run the recovery instead of only showing the possible data loss",
         )
 
+        subcommands.add("scan", "start a disk scan on this machine's nodes")
+
+        salvage = subcommands.add("salvage", "rebuild a queue that is fenced for data loss")
+        salvage.add_argument("name", metavar="QUEUE", help="name of the queue")
+        salvage.add_argument("--vhost", default="/", help="its virtual host (default: /)")
+        salvage.add_argument("--delayed", action="store_true", help="QUEUE is a delayed exchange")
+        salvage.add_argument("--force", action="store_true", help="do not wait for unreachable nodes")
+        salvage.add_argument("--yes", action="store_true", help="accept the loss instead of only showing it")
+
         rotation = subcommands.add("rotate", "replace a credential on all running nodes")
         rotation.add_argument(
             "credential",
@@ -118,6 +130,10 @@ class Command(StandaloneCommand):
                     self._shrink(home, options["keep"])
                 case "recover":
                     recover(home, options["lost"], options["yes"], self._print)
+                case "scan":
+                    self._scan(home)
+                case "salvage":
+                    self._salvage(home, options)
                 case "rotate":
                     rotate(home, Credential(options["credential"]), self._print)
                 case "stop":
@@ -166,6 +182,40 @@ class Command(StandaloneCommand):
         except ClusterError as error:
             raise CommandError(str(error)) from error
 
+    def _scan(self, home: Path) -> None:
+        config = ClusterConfig.load(home)
+        for node in config.local_nodes:
+            try:
+                ControlClient.from_config(config).call("start_disk_scan", node=node.name)
+            except ControlError as error:
+                raise CommandError(error.text) from error
+            self._print(f"Started the disk scan of {node.name}.")
+
+    def _salvage(self, home: Path, options: dict[str, Any]) -> None:
+        # Like ``shrink``, this loads the console's apps but does not use the database.
+        import django
+
+        django.setup()
+        from brokers.adapters.embedded.cluster import EmbeddedCluster
+        from brokers.adapters.errors import ClusterError
+        from brokers.nodes.operations.disk_damage import SalvageQueue, plan_salvage
+        from brokers.operations.verification import conclude
+
+        kind, cluster = SalvageQueue(), EmbeddedCluster(home)
+        params = kind.load({name: options[name] for name in ("vhost", "name", "delayed", "force")})
+        try:
+            plan = plan_salvage(cluster, params)
+            self._print("\n".join((*plan.lines, *plan.warnings, *(risk.text for risk in plan.risks))))
+            if not options["yes"]:
+                self._print("Nothing was changed. To accept the loss, run this command again with --yes.")
+                return
+            outcome = conclude(kind, cluster, params, kind.run(cluster, params, lambda *_: None))
+        except ClusterError as error:
+            raise CommandError(str(error)) from error
+        if outcome.error:
+            raise CommandError(outcome.error)
+        self._print(outcome.step)
+
     def _start(self, home: Path, nodes: int | None, amqp_port: int | None, host: str | None) -> None:
         config = start_in_background(home, nodes, amqp_port, host)
         listeners = ", ".join(f"{node.name} on {node.host}:{node.amqp}" for node in config.local_nodes)
@@ -191,6 +241,11 @@ class Command(StandaloneCommand):
         self.stdout.write(json.dumps(state) if as_json else "\n".join(_format_status(state)))
         if failure is not None:
             raise CommandError(failure, returncode=EXIT_NOT_RUNNING)
+        if "data_loss" in state:
+            raise CommandError(
+                "Data is lost. To see the affected messages, run: mqconsole cluster salvage QUEUE",
+                returncode=EXIT_DATA_LOSS,
+            )
         if waiting:
             raise CommandError("The cluster is waiting for a majority.", returncode=EXIT_NO_MAJORITY)
 
@@ -239,7 +294,9 @@ def _status_from_snapshot(snapshot: dict[str, Any]) -> dict[str, Any]:
     for queue in queues:
         queue["replicas"] = select(queue["replicas"], "node", "role", "lag")
     nodes = [{**row, "state": parse_row(Node, row).status} for row in snapshot["nodes"]]
-    state = {"nodes": select(nodes, "name", "pid", "amqp", "state"), "queues": queues}
+    state: dict[str, Any] = {"nodes": select(nodes, "name", "pid", "amqp", "state"), "queues": queues}
+    if losses := describe_data_loss(snapshot):
+        state["data_loss"] = losses
     broken_links = [
         {"node": row["name"], "peer": peer, "relay": relay}
         for row in snapshot["nodes"]
@@ -276,6 +333,7 @@ def _format_status(state: dict[str, Any]) -> list[str]:
         "Check the network between them."
         for link in state.get("broken_links", ())
     ]
+    lines += state.get("data_loss", ())
     if "waiting" in state:
         lines += ["", *state["waiting"]]
     return [line.rstrip() for line in lines]

@@ -17,9 +17,10 @@ from brokers.adapters.health import Health
 from brokers.adapters.types import Node
 from brokers.live import placement
 from brokers.live.page import Context, Page, Part, Rows
-from brokers.live.problems import health_problems
+from brokers.live.problems import damage_problems, health_problems
 from brokers.live.state import Delta, State
 from brokers.models import Cluster, Operation
+from brokers.nodes.operations.disk_damage import ScanDisk
 from brokers.nodes.operations.leadership import Rebalance, SetAutoRebalance
 from brokers.nodes.operations.maintenance import DrainNode, KillNode, RestartNode, ReturnNodeToService
 from brokers.nodes.operations.membership import AddNode, ConsolidateNodes, RemoveNode, SpreadReplicas
@@ -148,7 +149,10 @@ class NodesPage(Page):
         health = state.health or Health()
         return {
             "nodes": nodes,
-            "problems": [problem for problem in health_problems(health) if problem.page == "nodes"],
+            "problems": [
+                *damage_problems(state),
+                *(problem for problem in health_problems(health) if problem.page == "nodes"),
+            ],
             "disabled_feature_flags": health.disabled_feature_flags,
             "running": state.running_nodes(),
             "quorum": len(nodes) // 2 + 1,
@@ -170,6 +174,8 @@ class NodesPage(Page):
         yield Part("nodes/_fault_tolerance.html", depends_on=(node_counts, context["fault_tolerance"]))
         yield Part("nodes/_upgrade.html", depends_on=(context["versions"], self.feed_version))
         yield Part("nodes/_leader_distribution.html", depends_on=context["leader_distribution"])
+        if "repair_disk" not in self.cluster.adapter().unsupported_capabilities:
+            yield Part("nodes/_disk_scans.html", depends_on=context["nodes"])
         yield Rows("nodes/_rows.html", "nodes/_row.html", "node", context["nodes"], key=lambda node: node.id)
 
 
@@ -214,6 +220,11 @@ class KillView(NodeOperationView):
     confirm_label = gettext_lazy("Kill and restart")
     title = gettext_lazy("Kill and restart %s")
     confirmation_kwarg = "node"
+
+
+class ScanDiskView(NodeOperationView):
+    kind = ScanDisk()
+    title = gettext_lazy("Scan the disk of %s")
 
 
 class RemoveNodeView(NodeOperationView):

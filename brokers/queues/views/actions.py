@@ -9,6 +9,7 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from brokers.nodes.operations.disk_damage import SalvageQueue
 from brokers.nodes.operations.leadership import Failover
 from brokers.operations.cluster_checks import leader_candidates
 from brokers.queues.operations import DeclareQueue, DeleteQueue, Purge, TransferLeaders
@@ -112,6 +113,15 @@ def parse_queue_arguments(form: QueryDict) -> dict[str, Any]:
     if form.get("dead_letters_to_default"):
         arguments.setdefault("x-dead-letter-exchange", "")
     return arguments | parse_json_object(form.get("more", ""), _("Additional arguments"))
+
+
+class SalvageView(QueueOperationView):
+    """Rebuild a queue that is fenced for data loss from its intact messages."""
+
+    kind = SalvageQueue()
+    title = gettext_lazy("Salvage %s")
+    inputs = ("force",)
+    has_live_preview = True
 
 
 class FailoverView(QueueOperationView):

@@ -21,6 +21,7 @@ from brokers.adapters.listing import Listing
 from brokers.adapters.types import Queue, QueueKey
 from brokers.live import charts
 from brokers.live.page import Context, Page, Part, PollingPage, RecentActivity, Rows
+from brokers.live.problems import has_data_loss
 from brokers.live.ranking import QueueFilter, Sort
 from brokers.live.state import Delta, State
 from brokers.live.table import Column, Table, paginate_with
@@ -263,6 +264,7 @@ class BaseQueuePage(Page):
             "tab": self.tab,
             "queue": queue,
             "missing": queue is None and state.connection_error is None,
+            "has_data_loss": queue is not None and has_data_loss(state, queue),
             "unsupported_reasons": {
                 "purge": unsupported.get("change_topology", ""),
                 "publish": unsupported.get("publish", ""),
@@ -272,7 +274,11 @@ class BaseQueuePage(Page):
     def parts(self, context: Context) -> Iterator[Part | Rows]:
         yield Part(
             "queues/detail/_state.html",
-            depends_on=(context["queue"], context["state"].connection_error is None),
+            depends_on=(
+                context["queue"],
+                context["has_data_loss"],
+                context["state"].connection_error is None,
+            ),
         )
         yield Part("traffic_control/_restrictions.html", depends_on=(context["queue"],))
         yield from super().parts(context)
@@ -301,6 +307,11 @@ class QueuePage(BaseQueuePage):
             marks=feed.annotations(),
         )
         depth = charts.RETAINED_CURVES if queue and queue.type == "stream" else charts.DEPTH_CURVES
+        if shared["has_data_loss"]:
+            result = self.query_cluster(
+                ("damage-of", self.key), lambda: self.cluster.adapter().node_control().queue_damage(self.key)
+            )
+            shared |= {"damage": result["query_result"], "damage_error": result["error_message"]}
         return {
             **shared,
             "replicas": queue.replicas if queue else (),
@@ -315,6 +326,9 @@ class QueuePage(BaseQueuePage):
         queue, state = context["queue"], context["state"]
         addresses = [node.amqp for node in tuple(state.nodes.copy().values())]
         yield Part("queues/detail/_alerts.html", depends_on=self.feed_version)
+        yield Part(
+            "queues/detail/_damage.html", depends_on=(context.get("damage"), context.get("damage_error"))
+        )
         yield Part("queues/detail/_metrics.html", depends_on=(queue,))
         yield Part(
             "queues/detail/_charts.html",

@@ -215,6 +215,18 @@ _BUILTIN_RULES: Final = (
         message=_("The fsync latency of {subject} is {value}."),
     ),
     _builtin(
+        "data-loss", "node", "data_loss", threshold=0, duration=5, keep_firing=5,
+        severity="critical", name=_("Data loss"),
+        description=_("A damaged record has no intact copy. Its queue is fenced until it is salvaged."),
+        message=_("{subject} has lost data on a damaged disk. Affected replicas: {value}."),
+    ),
+    _builtin(
+        "disk-damaged", "node", "damage_found", threshold=0, duration=5, keep_firing=5,
+        name=_("Damaged records on disk"),
+        description=_("A node has found damaged records since it started. Its disk may be failing."),
+        message=_("Damaged records found on {subject}: {value}."),
+    ),
+    _builtin(
         "link-broken", "node", "broken_links", threshold=0, duration=10, keep_firing=30,
         name=_("Link between nodes is broken"),
         description=_("Two nodes cannot reach each other directly. A third node relays their traffic."),

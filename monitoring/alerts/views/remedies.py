@@ -76,6 +76,11 @@ _LINKS_BY_RULE: Final = {
     "backup-unproven": (_BACKUPS,),
     "archive-behind": (_BACKUPS,),
     "fsync-slow": (_NODE, _RemedyLink(_("Drain…"), "node-drain", takes_subject=True, is_operation=True)),
+    "data-loss": (_RemedyLink(_("Fenced queues"), "queues", query="?state=fenced"), _NODES),
+    "disk-damaged": (
+        _NODES,
+        _RemedyLink(_("Scan disk…"), "node-scan", takes_subject=True, is_operation=True),
+    ),
     "clock-skew": (_NODE,),
     "link-broken": (_NODE,),
     "network-partition": (_NODES,),

@@ -44,6 +44,7 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "set-auto-rebalance": {"enabled": False},
     "change-replicas": {**HELLO, "remove": "node2"},
     "restart": {"node": "node1"},
+    "scan-disk": {"node": "node1"},
     "kill": {"node": "node1"},
     "move-vhost": {"vhost": "/", "to_cluster": "shop"},
     "convert-to-quorum": {"queues": [["/", "hello"]]},

@@ -8,20 +8,37 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import (
     Balance,
     DrainStatus,
     LeaderMove,
     LogQuery,
+    LostRecord,
     NodeLog,
     Nodes,
     NodeUsage,
     Process,
+    QueueDamage,
+    SalvageResult,
 )
 from brokers.adapters.types import Node, QueueKey, Replica
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster
+
+DAMAGE = QueueDamage(
+    "/",
+    "orders",
+    "queue",
+    "node1",
+    True,
+    "3 messages are lost",
+    3,
+    True,
+    (LostRecord(12, 3, 41, 43, 1.7e9),),
+    (),
+)
 
 
 class FakeNodes(Nodes):
@@ -37,6 +54,7 @@ class FakeNodes(Nodes):
         self.usages: dict[str, NodeUsage] = {}
         self.logs: dict[str, NodeLog] = {}
         self.processes: dict[str, Process] = {}
+        self.damage: dict[SourceKey, QueueDamage] = {}
         self._cluster = cluster
         self._check_available = check_available
 
@@ -46,6 +64,22 @@ class FakeNodes(Nodes):
         if match is None:
             raise NotFound(f"there is no node {name!r}")
         return match
+
+    def start_disk_scan(self, node: str) -> None:
+        self._cluster.put(replace(self._node(node), scan_progress=0.0))
+
+    def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
+        return self.damage.get(queue)
+
+    def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> SalvageResult:
+        if (damage := self.damage.get(queue)) is None:
+            raise RequestRejected("a replica can still serve the queue")
+        if not dry_run:
+            del self.damage[queue]
+            self._cluster.put(replace(self._cluster.queue(*queue[:2]), state="running", leader=damage.node))
+        return SalvageResult(
+            damage.node, 197, damage.lost_messages, damage.is_exact, damage.records, damage.unreachable
+        )
 
     def log(self, node: str, query: LogQuery) -> NodeLog:
         log = self.logs.get(self._node(node).name, NodeLog())

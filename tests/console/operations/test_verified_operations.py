@@ -59,6 +59,7 @@ IGNORED_WRITES: Final[list[tuple[str, dict[str, Any], str, object]]] = [
     ("drain", {"node": "node1"}, "node_control.drain", DRAINED),
     ("undrain", {"node": "node1"}, "node_control.undrain", DRAINED),
     ("restart", {"node": "node1"}, "node_control.restart", None),
+    ("scan-disk", {"node": "node1"}, "node_control.start_disk_scan", None),
     ("kill", {"node": "node3"}, "node_control.kill", None),
     ("declare-queue", {"vhost": "/", "name": "new"}, "topology.declare_queue", "new"),
     ("purge", QUEUES, "topology.purge", 3),

@@ -123,7 +123,7 @@ spec:
             {{- toYaml $broker.livenessProbe | nindent 12 }}
           readinessProbe:
             exec:
-              command: [mqconsole, cluster, health, ready]
+              command: [mqconsole, cluster, health, serving]
             {{- toYaml $broker.readinessProbe | nindent 12 }}
           lifecycle:
             preStop:

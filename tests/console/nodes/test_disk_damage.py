@@ -1,0 +1,92 @@
+"""Damaged disks are visible on the pages and in the metrics, and a fenced queue can be salvaged."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from django.test import Client
+
+from brokers.models import Cluster, Operation
+from monitoring.timeseries.live import node_values
+from tests.console.dialogs import confirm, risk_values
+from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.console.fakes.nodes import DAMAGE
+from tests.console.nodes.test_operations import plan, run_operation
+
+ORDERS = {"vhost": "/", "name": "orders"}
+QUEUE_URL = "/clusters/local/queues/%252F/orders/"
+
+
+@pytest.fixture
+def damaged(row: Cluster, fake: FakeCluster) -> FakeCluster:
+    fake.put(
+        queue("orders", leader=None, state="fenced", fault=DAMAGE.description, group=7),
+        node(1, damaged_records=1, damage_totals={"found": 1}, data_loss={"7": DAMAGE.description}),
+        node(2, damaged_records=0, damage_totals={"found": 2, "repaired": 2}, scan_progress=0.42),
+    )
+    fake.node_control().damage["/", "orders"] = DAMAGE
+    return fake
+
+
+def test_nodes_page_shows_loss_repairs_and_progress(damaged: FakeCluster, operator: Client) -> None:
+    html = operator.get("/clusters/local/nodes/").content.decode()
+    assert f"Data loss on node1: {DAMAGE.description}" in html
+    assert "node2 has found damaged records" in html
+    assert "42%" in html
+    assert "nodes/node2/scan/" in html
+
+
+def test_alert_metrics_distinguish_loss_from_repaired_damage(damaged: FakeCluster) -> None:
+    values = [node_values(damaged.nodes[number]) for number in (1, 2)]
+    assert [(value["data_loss"], value["damage_found"]) for value in values] == [(1, 1), (0, 2)]
+
+
+def test_queue_page_lists_the_lost_messages(damaged: FakeCluster, operator: Client) -> None:
+    html = operator.get(QUEUE_URL).content.decode()
+    assert "41-43" in html
+    assert "Salvage queue…" in html
+    assert "Upgrade the nodes" not in html
+
+
+def test_queue_fenced_by_an_internal_error_offers_no_salvage(damaged: FakeCluster, operator: Client) -> None:
+    damaged.put(node(1))
+    assert "Salvage queue…" not in operator.get(QUEUE_URL).content.decode()
+
+
+def test_salvage_requires_accepting_the_loss(row: Cluster, damaged: FakeCluster) -> None:
+    assert "--accept-risk loss" in plan("salvage-queue", row, **ORDERS).refusal
+    operation = run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"])
+    assert (operation.state, operation.step) == ("done", "Messages salvaged: 197. Messages lost: 3.")
+
+
+def test_salvage_waits_for_unreachable_nodes_unless_forced(row: Cluster, damaged: FakeCluster) -> None:
+    damaged.node_control().damage["/", "orders"] = replace(DAMAGE, unreachable=("node3",))
+    params = {**ORDERS, "accept_risks": ["loss"]}
+    assert "intact copy: node3" in plan("salvage-queue", row, **params).refusal
+    assert run_operation("salvage-queue", row, **params, force=True).state == "done"
+
+
+def test_salvage_fails_if_the_queue_stays_fenced(
+    row: Cluster, damaged: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.nodes.operations.disk_damage.SalvageQueue.settle_timeout_s", 0.0)
+    monkeypatch.setattr(damaged, "put", lambda *rows: None)
+    assert "still unavailable" in run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"]).error
+
+
+def test_salvage_dialog_asks_for_duplicates_if_the_loss_is_unknown(
+    damaged: FakeCluster, admin: Client
+) -> None:
+    damaged.node_control().damage["/", "orders"] = replace(DAMAGE, is_exact=False)
+    dialog = admin.get(f"{QUEUE_URL}salvage/").content.decode()
+    assert "at least 3" in dialog
+    assert risk_values(dialog) == ["loss", "duplication"]
+    confirm(admin, f"{QUEUE_URL}salvage/", {"accept_risks": ["loss"]})
+    assert not Operation.objects.exists()
+
+
+def test_scan_starts_only_on_a_running_node(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(node(3, state="down"))
+    assert "not running" in plan("scan-disk", row, node="node3").refusal
+    assert run_operation("scan-disk", row, node="node1").state == "done"
