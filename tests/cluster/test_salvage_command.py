@@ -26,7 +26,7 @@ def flip_bit(home: Path, marker: bytes) -> None:
 
 
 def test_loss_is_reported_and_all_other_messages_are_salvaged(tmp_path: Path) -> None:
-    port = free_base_port()
+    port = free_base_port(1)
     address = pika.ConnectionParameters("127.0.0.1", port)
 
     def cluster(*arguments: str) -> tuple[int, str]:

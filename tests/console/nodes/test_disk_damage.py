@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 from django.test import Client
+from django.urls import reverse
 
 from brokers.models import Cluster, Operation
+from brokers.utils.formatting import percent
 from monitoring.timeseries.live import node_values
 from tests.console.dialogs import confirm, risk_values
 from tests.console.fakes.cluster import FakeCluster, node, queue
@@ -15,7 +17,7 @@ from tests.console.fakes.nodes import DAMAGE
 from tests.console.nodes.test_operations import plan, run_operation
 
 ORDERS = {"vhost": "/", "name": "orders"}
-QUEUE_URL = "/clusters/local/queues/%252F/orders/"
+QUEUE_URL = reverse("queue", args=("local", "/", "orders"))
 
 
 @pytest.fixture
@@ -33,7 +35,7 @@ def test_nodes_page_shows_loss_repairs_and_progress(damaged: FakeCluster, operat
     html = operator.get("/clusters/local/nodes/").content.decode()
     assert f"Data loss on node1: {DAMAGE.description}" in html
     assert "node2 has found damaged records" in html
-    assert "42%" in html
+    assert percent(0.42) in html
     assert "nodes/node2/scan/" in html
 
 
@@ -76,13 +78,14 @@ def test_salvage_fails_if_the_queue_stays_fenced(
 
 
 def test_salvage_dialog_asks_for_duplicates_if_the_loss_is_unknown(
-    damaged: FakeCluster, admin: Client
+    damaged: FakeCluster, operator: Client
 ) -> None:
     damaged.node_control().damage["/", "orders"] = replace(DAMAGE, is_exact=False)
-    dialog = admin.get(f"{QUEUE_URL}salvage/").content.decode()
+    dialog = operator.get(f"{QUEUE_URL}salvage/").content.decode()
     assert "at least 3" in dialog
-    assert risk_values(dialog) == ["loss", "duplication"]
-    confirm(admin, f"{QUEUE_URL}salvage/", {"accept_risks": ["loss"]})
+    risks = risk_values(dialog)
+    assert [risk.partition(":")[0] for risk in risks] == ["loss", "duplication"]
+    confirm(operator, f"{QUEUE_URL}salvage/", {"accept_risks": risks[:1]})
     assert not Operation.objects.exists()
 
 
