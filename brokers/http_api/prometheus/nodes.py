@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from brokers.engine.control.rows import Node
@@ -30,13 +31,13 @@ def _counter(name: str, help: str, *names: str, labels: Mapping[str, str] | None
     return NodeMetric(name, help, _total(*names), COUNTER, labels or {})
 
 
+def _disk_metric(name: str, help: str, value: Callable[[Node], float | None]) -> NodeMetric:
+    """Return a gauge that defaults to 0, and is omitted for nodes that do not report disk damage."""
+    return NodeMetric(name, help, lambda node: None if node.damaged_records is None else value(node) or 0)
+
+
 def _damage_counter(name: str, help: str, key: str) -> NodeMetric:
-    return NodeMetric(
-        name,
-        help,
-        lambda node: None if node.damaged_records is None else node.damage_totals.get(key, 0),
-        COUNTER,
-    )
+    return replace(_disk_metric(name, help, lambda node: node.damage_totals.get(key)), type=COUNTER)
 
 
 def _global_counter(name: str, help: str, *names: str) -> NodeMetric:
@@ -265,12 +266,14 @@ EXTRA_METRICS: Final = (
     ),
     NodeMetric("node_cpu_ratio", "CPU usage (1 is one full core)", lambda node: node.cpu),
     NodeMetric("node_elections_total", "Elections started by the node", lambda node: node.elections, COUNTER),
-    NodeMetric(
-        "node_disk_scan_progress_ratio", "Progress of the running disk scan", lambda node: node.scan_progress
+    _disk_metric(
+        "node_disk_scan_progress_ratio",
+        "Progress of the disk scan, or 0 if none runs",
+        lambda node: node.scan_progress,
     ),
-    NodeMetric(
+    _disk_metric(
         "node_disk_scan_finished_timestamp_seconds",
-        "Time at which the last complete disk scan finished",
+        "Time at which the last disk scan finished, or 0",
         lambda node: node.scan_finished_at,
     ),
     _damage_counter("node_disk_scanned_bytes_total", "Bytes verified by disk scans", "scanned_bytes"),
@@ -284,10 +287,10 @@ EXTRA_METRICS: Final = (
         "Damaged log records that are not repaired",
         lambda node: node.damaged_records,
     ),
-    NodeMetric(
+    _disk_metric(
         "node_replicas_with_data_loss",
         "Replicas that need a record without an intact copy",
-        lambda node: None if node.damaged_records is None else len(node.data_loss),
+        lambda node: len(node.data_loss),
     ),
 )
 """Metrics that have no RabbitMQ equivalent."""

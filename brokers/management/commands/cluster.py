@@ -243,7 +243,7 @@ class Command(StandaloneCommand):
             raise CommandError(failure, returncode=EXIT_NOT_RUNNING)
         if "data_loss" in state:
             raise CommandError(
-                "Data is lost. To see the affected messages, run: mqconsole cluster salvage QUEUE",
+                "Data is lost. To preview the salvage of a queue, run: mqconsole cluster salvage QUEUE",
                 returncode=EXIT_DATA_LOSS,
             )
         if waiting:

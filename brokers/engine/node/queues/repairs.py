@@ -127,7 +127,9 @@ class Repairs(Api):
     @property
     def data_loss(self) -> dict[str, str]:
         """See ``rows.Node.data_loss``."""
-        return {str(group): loss.description for group, loss in self._losses.items()}
+        return {
+            str(group): f"{self._name(group)}: {loss.description}" for group, loss in self._losses.items()
+        }
 
     def tick(self) -> None:
         """Start a round at once if a read has found new damage, and otherwise periodically."""
@@ -381,8 +383,11 @@ class Repairs(Api):
         )
         return _Loss(f"{text}, and no replica has an intact copy; {advice}", records, set())
 
+    def _name(self, group: int) -> str:
+        return "the metadata" if group == METADATA_GROUP else self._directory.queue_name(group)
+
     def _report(self, group: int, loss: _Loss | None) -> None:
-        name = "the metadata" if group == METADATA_GROUP else self._directory.queue_name(group)
+        name = self._name(group)
         previous = self._losses.pop(group, None)
         if loss is None:
             if previous is not None:
