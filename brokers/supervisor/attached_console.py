@@ -87,10 +87,12 @@ class _AttachedConsole:
         settings = await self.processes.load()
         await self._has_config.wait()
         if not console_host.is_exclusive(self._home, settings.database):
+            console_host.remove_token(self._home)
             self._warn_about_local_state()
             self.tunnel.is_enabled = True
             await self._start_processes()
             return
+        console_host.ensure_token(self._home)
         await _run_together(self._hold_claim(settings.tasks_queue), self._start_after_claim())
 
     async def _start_after_claim(self) -> None:

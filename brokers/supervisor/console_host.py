@@ -6,14 +6,15 @@ on request, because it has no database, or an outdated one, until an administrat
 
 from __future__ import annotations
 
+import secrets
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from brokers.engine.config import LOOPBACK, ClusterConfig
-from brokers.engine.control.client import ControlClient
-from brokers.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.engine.control.client import READ_ONLY_METHODS, ControlClient
+from brokers.engine.control.protocol import CONSOLE_TOKEN, NOT_FOUND, ControlError
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.files import write_atomically
 
@@ -23,6 +24,7 @@ WORKER_GONE_TIMEOUT_S: Final = 20.0
 CALL_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.5
 _TAKEOVER_FILE: Final = "console-takeover"
+_FENCING_FILE: Final = "console-token"
 
 
 class ConsoleElsewhere(Exception):
@@ -54,8 +56,26 @@ def cancel_takeover(home: Path) -> None:
     (home / _TAKEOVER_FILE).unlink(missing_ok=True)
 
 
+def ensure_token(home: Path) -> None:
+    """Give a console that starts before its claim a fencing token, which a claimed cluster refuses."""
+    if not (home / _FENCING_FILE).exists():
+        write_atomically(home / _FENCING_FILE, b"unclaimed")
+
+
+def remove_token(home: Path) -> None:
+    """Stop fencing this console, because it is not exclusive."""
+    (home / _FENCING_FILE).unlink(missing_ok=True)
+
+
+def with_token(home: Path, method: str, params: dict[str, Any]) -> dict[str, Any]:
+    """Return the parameters of a control call, with this console's fencing token if the call needs one."""
+    if method in READ_ONLY_METHODS or not (home / _FENCING_FILE).exists():
+        return params
+    return {**params, CONSOLE_TOKEN: (home / _FENCING_FILE).read_text(encoding="ascii")}
+
+
 def claim(home: Path, tasks_queue: str) -> None:
-    """Record that the console runs on this machine.
+    """Record that the console runs on this machine, with a new fencing token.
 
     Raises ``ConsoleElsewhere`` if it belongs to another machine, and ControlError if the cluster has no majority.
     """
@@ -75,7 +95,9 @@ def claim(home: Path, tasks_queue: str) -> None:
             if time.monotonic() > deadline:
                 raise ConsoleElsewhere(host)
             time.sleep(_POLL_INTERVAL_S)
-    _call_local_node(config, control, "set_console_host", {"host": config.host})
+    token = secrets.token_hex(16)
+    write_atomically(home / _FENCING_FILE, token.encode())
+    _call_local_node(config, control, "set_console_host", {"host": config.host, "token": token})
 
 
 def check(home: Path) -> None:

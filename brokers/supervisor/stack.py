@@ -100,6 +100,8 @@ class _Stack:
                 return False
             except ControlError as error:
                 raise StartFailed(f"cannot determine which machine runs the console: {error}") from error
+        else:
+            console_host.remove_token(self._config.home)
         console_host.cancel_takeover(self._config.home)
         await self.console.start()
         has_demo = self._options.demo and await self._start_demo()

@@ -70,6 +70,7 @@ from brokers.engine.control.protocol import (
     BAD_PARAMS,
     BUSY,
     CONFLICT,
+    FENCED,
     NO_QUORUM,
     NOT_FOUND,
     OUTCOME_UNKNOWN,
@@ -80,7 +81,7 @@ from brokers.engine.control.protocol import (
 from brokers.engine.control.rows import Row, parse_row
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.processes import node_name
-from brokers.supervisor import amqp_tunnel
+from brokers.supervisor import amqp_tunnel, console_host
 from brokers.supervisor.attach import is_attached
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
@@ -97,6 +98,7 @@ _ERRORS: Final[Mapping[str, type[ClusterError]]] = {
     TIMEOUT: OutcomeUnknown,
     BAD_PARAMS: RequestRejected,
     CONFLICT: RequestRejected,
+    FENCED: RequestRejected,
     NO_QUORUM: TemporarilyUnavailable,
     BUSY: TemporarilyUnavailable,
 }
@@ -244,7 +246,9 @@ class EmbeddedCluster(Cluster):
     ) -> Any:
         try:
             client = cached_client(self._config())
-            return client.call(method, params, timeout=timeout, node=node)
+            return client.call(
+                method, console_host.with_token(self._home, method, params), timeout=timeout, node=node
+            )
         except ConfigError as error:
             raise ClusterUnavailable(str(error)) from error
         except ControlError as error:

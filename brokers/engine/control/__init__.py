@@ -331,7 +331,8 @@ Nodes and replicas
 
 ``console_host {}`` -> ``{host, is_claimed}``
     Return the address of the machine that runs the console, or "". ``is_claimed`` is false until
-    ``set_console_host {host}`` is called.
+    ``set_console_host {host, token?}`` is called. From then on, any call with a ``console_token`` other than
+    ``token`` fails with ``fenced``.
 
 Backups
 -------

@@ -75,6 +75,15 @@ IDEMPOTENT_METHODS: Final = frozenset(
     }
 )
 """Methods that are retried on another node after a failure. Retrying any other could execute it twice."""
+READ_ONLY_METHODS: Final = IDEMPOTENT_METHODS | {
+    *("cluster_info", "digest", "node_usage", "drain_status", "balance", "reports", "waiting", "trace"),
+    *("list_users", "list_permissions", "list_topic_permissions", "list_vhosts", "list_definitions"),
+    *("policies", "queue_settings", "exchange", "find_exchanges", "find_bindings", "check_vhost"),
+    *("list_exchanges", "list_bindings", "list_connections", "list_channels", "list_consumers"),
+    *("client", "client_details", "client_acts", "console_host"),
+    *("backup_delayed", "backup_open", "backup_end", "backup_hold", "backup_read"),
+}
+"""Methods that a replaced console may still call. Every other method, including a new one, is fenced."""
 
 
 class Endpoint(NamedTuple):

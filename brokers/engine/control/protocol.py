@@ -45,6 +45,8 @@ ATTACH_INTERVAL_S: Final = 2.0
 """A running console repeats ``ATTACH`` at this interval, to follow the members and their credentials."""
 JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
 """The invitation that a client names to authenticate with the join secret."""
+CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
+"""The parameter with a console's fencing token. See ``management.console_host``."""
 JOIN_SECRET_METHODS: Final = (JOIN, DISCOVER, ATTACH)
 """The methods that the join secret permits. Any other invitation permits only ``JOIN``."""
 
@@ -63,6 +65,7 @@ TIMEOUT: Final = "timeout"
 BUSY: Final = "busy"
 UNAVAILABLE: Final = "unavailable"
 OUTCOME_UNKNOWN: Final = "outcome-unknown"
+FENCED: Final = "fenced"
 INTERNAL: Final = "internal"
 
 

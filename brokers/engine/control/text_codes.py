@@ -36,6 +36,7 @@ class TextCode(StrEnum):
     TRANSFER_TIMED_OUT = "transfer-timed-out"
     PUBLISHING_BLOCKED = "publishing-blocked"
     LOOPBACK_ONLY = "loopback-only"
+    CONSOLE_REPLACED = "console-replaced"
 
     # Why a redrive or discard left messages in their queue. The text follows a count: "3 held by consumers".
     SKIPPED_UNACKED = "skipped-unacked"
@@ -86,6 +87,9 @@ TEMPLATES: Final[Mapping[str, str]] = {
     TextCode.LOOPBACK_ONLY: gettext_noop(
         "the nodes listen only on the loopback interface; to let other machines join, restart with "
         "MQ_HOST set to this machine's network address (MQ_HOST=10.0.0.1 mqconsole run)"
+    ),
+    TextCode.CONSOLE_REPLACED: gettext_noop(
+        "the cluster refused %(method)s, because this console was replaced by the one on %(host)s; use that console"
     ),
     TextCode.SKIPPED_UNACKED: gettext_noop("held by consumers"),
     TextCode.SKIPPED_QUEUE_FULL: gettext_noop("rejected by a full queue"),

@@ -2,10 +2,14 @@
 
 Two consoles with separate SQLite databases would take each other's tasks and write to the same archive. The
 record is a tag of the reserved virtual host, so it is replicated and nodes of earlier releases can store it too.
+
+The record includes the console's *fencing token*, which is new for every claim. ``ConsoleFence`` refuses the calls
+of a console with another token (decision 0108).
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 from hashlib import sha256
@@ -14,12 +18,15 @@ from typing import TYPE_CHECKING, Final
 
 from brokers.engine.config import ClusterConfig
 from brokers.engine.control.params import Params, text
+from brokers.engine.control.protocol import CONSOLE_TOKEN, FENCED, ControlError, outcome_unknown
+from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.files import write_atomically
-from brokers.engine.node.cluster.rpc import Api, Committer
+from brokers.engine.node.cluster.rpc import Api, Committer, Method
 
 if TYPE_CHECKING:
+    from brokers.engine.core.lease import TopologyLease
     from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
@@ -27,6 +34,9 @@ if TYPE_CHECKING:
 _TAG_PREFIX: Final = "host:"
 _NODE_TAG_PREFIX: Final = "node:"
 """Tags the IDs of that machine's nodes, by which it is recognized after its host has changed."""
+_TOKEN_TAG_PREFIX: Final = "token:"  # noqa: S105  A prefix, not a secret.
+_MINORITY_METHODS: Final = frozenset({"shutdown", "archive_heads", "archive_open", "archive_read"})
+"""Fenced methods that do not wait for a lease: they are needed in an outage, and change no replicated data."""
 _LEGACY_COPY: Final = "console"
 _LEGACY_HOST: Final = "console-host"
 
@@ -57,8 +67,62 @@ class ConsoleHostApi(Api):
     async def do_set_console_host(self, params: Params) -> object:
         host = text(params, "host")
         node_tags = [f"{_NODE_TAG_PREFIX}{node.id}" for node in self._local.config.nodes if node.host == host]
-        await self._commit(commands.set_vhost(CONSOLE_VHOST, "", (_TAG_PREFIX + host, *node_tags)))
+        tags = (_TAG_PREFIX + host, _TOKEN_TAG_PREFIX + text(params, "token", ""), *node_tags)
+        await self._commit(commands.set_vhost(CONSOLE_VHOST, "", tags))
         return {}
+
+
+class ConsoleFence:
+    """Runs the control calls that have a fencing token, on the node that receives them and again on a leader."""
+
+    def __init__(
+        self, metadata: Metadata, committer: Committer, lease: TopologyLease, broker: NodeBroker
+    ) -> None:
+        self._metadata = metadata
+        self._committer = committer
+        self._lease = lease
+        self._broker = broker
+        self._running: dict[asyncio.Timeout, str] = {}
+        """The token of each call in progress, by the timeout that interrupts it."""
+
+    async def run(self, method: str, params: Params, handler: Method) -> object:
+        """Run ``handler``. Raise ControlError ``fenced`` if the token is not that of the current console."""
+        token = text(params, CONSOLE_TOKEN)
+        # A claim is acknowledged only when every node with a lease has applied it. Without one, this node may be
+        # on the old console's side of a partition.
+        while method not in _MINORITY_METHODS and not self._lease.is_valid():
+            await self._committer.await_result(self._broker.await_lease)
+        if (host := self._successor(token)) is not None:
+            raise ControlError(FENCED, coded_text(TextCode.CONSOLE_REPLACED, method=repr(method), host=host))
+        interrupt = asyncio.timeout(None)
+        try:
+            async with interrupt:
+                self._running[interrupt] = token
+                return await handler(params)
+        except TimeoutError:
+            if not interrupt.expired():
+                raise
+            raise outcome_unknown(
+                f"{method!r} was interrupted, because this console was replaced; check the result in the new one"
+            ) from None
+        finally:
+            self._running.pop(interrupt, None)
+
+    def tick(self) -> None:
+        """Withdraw the calls of a replaced console that are still waiting, for example for a queue's leader."""
+        for interrupt, token in list(self._running.items()):
+            if self._successor(token) is not None:
+                del self._running[interrupt]
+                interrupt.reschedule(0)
+
+    def _successor(self, token: str) -> str | None:
+        """Return the host of the console that has replaced the holder of ``token``, or None."""
+        vhost = self._metadata.state.vhosts.get(CONSOLE_VHOST)
+        if vhost is None or _TOKEN_TAG_PREFIX + token in vhost.tags:
+            return None
+        return next(
+            (tag.removeprefix(_TAG_PREFIX) for tag in vhost.tags if tag.startswith(_TAG_PREFIX)), None
+        )
 
 
 def remove_legacy_copies(config: ClusterConfig, node_name: str) -> str:

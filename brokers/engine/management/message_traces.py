@@ -24,6 +24,8 @@ from brokers.engine.node.queues.replicas import QueueReplica
 
 MAX_CACHED_JOURNALS: Final = 64
 """Maximum number of decoded journals in the cache, across all queues."""
+RECORD_BYTES: Final = 250
+"""The memory of a decoded journal record."""
 TIME_SLICE_S = 0.004
 """After reading for this long, the reader sleeps for the same time."""
 READ_TIME_LIMIT_S: Final = 1.0
@@ -179,6 +181,8 @@ class TraceReader:
             journal = self._cache[key] = decode_journal(payload)
             if len(self._cache) > MAX_CACHED_JOURNALS:
                 self._cache.popitem(last=False)
+            records = sum(len(cached.records) for cached in self._cache.values())
+            replica.pool.account(self._cache.clear, records * RECORD_BYTES)
         else:
             self._cache.move_to_end(key)
         return journal

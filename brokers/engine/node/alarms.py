@@ -7,6 +7,7 @@ Clients that only consume, acknowledge or delete are not blocked, so they can cl
 from __future__ import annotations
 
 import ctypes
+import gc
 import logging
 import os
 from collections.abc import Callable
@@ -46,6 +47,8 @@ THROTTLE_ABOVE_BYTES = 16 << 20
 A larger backlog on a slow disk would add latency for all clients.
 """
 RESUME_BELOW_BYTES = THROTTLE_ABOVE_BYTES // 2
+COLLECT_INTERVAL_S = 10.0
+"""Minimum time between full garbage collections while memory is over the limit. Each one stalls the event loop."""
 RESUME_BATCH_SIZE = 32
 """Maximum number of blocked connections to resume per tick. Each may have a full read (256 KiB) to process."""
 
@@ -99,7 +102,10 @@ class Alarms:
         """The number of replicas of one message that may be written to the same disk."""
         segment = self._replication.log.segment_bytes
         limits = ResourceLimits.from_environment(nodes, DISK_FREE_LIMIT_SEGMENTS * segment * nodes)
-        self.memory_limit, self.disk_limit = limits.memory_bytes, limits.disk_free_bytes
+        self.memory_limit, self.disk_limit = queues.memory.limit_bytes, limits.disk_free_bytes
+        self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
+        self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)
+        self._collect_at = 0.0
         self.active: frozenset[str] = frozenset()
         """The alarms of this node."""
         self._peer_alarms: dict[int, frozenset[str]] = {}
@@ -133,7 +139,7 @@ class Alarms:
         uncommitted = load.bytes - self._exempt_bytes()
         load.blocked = DISK in self._cluster_alarms
         self._is_throttling = (
-            uncommitted > (RESUME_BELOW_BYTES if self._is_throttling else THROTTLE_ABOVE_BYTES)
+            uncommitted > (self._resume_bytes if self._is_throttling else self.throttle_bytes)
             or load.allowance <= 0
             or any(peers.is_backlogged(node, REPLY) for node in peers.links)
         )
@@ -145,12 +151,11 @@ class Alarms:
     def check(self) -> None:
         """Raise and clear this node's alarms. Called about twice a second."""
         log = self._replication.log
-        memory, free = resident_bytes(), log.free_bytes()
         alarms = set()
         limit = self.memory_limit * (CLEAR_FACTOR if MEMORY in self.active else 1)
+        memory, free = self._reclaim_memory(limit), log.free_bytes()
         if memory > limit:
             alarms.add(MEMORY)
-            _trim_heap()
         limit = self.disk_limit / (CLEAR_FACTOR if DISK in self.active else 1)
         if free < limit or log.stats().full:
             alarms.add(DISK)
@@ -169,6 +174,21 @@ class Alarms:
         largest = 0 if MEMORY in alarms else self._max_message_size + (1 << 20)
         input_memory.limit = max(int(self.memory_limit * INPUT_MEMORY_FRACTION), largest)
         input_memory.enforce_limit(self._scheduler.awake())
+
+    def _reclaim_memory(self, alarm_bytes: float) -> int:
+        """Free memory if it is low, and return the resident size.
+
+        A result above the memory limit is measured with empty caches, so that a cache cannot raise an alarm.
+        """
+        memory = resident_bytes()
+        if not self._queues.memory.adjust(memory):
+            return memory
+        if memory > alarm_bytes and self._scheduler.awake() >= self._collect_at:
+            # Closed connections leave reference cycles, and a node without traffic never collects them.
+            self._collect_at = self._scheduler.awake() + COLLECT_INTERVAL_S
+            gc.collect()
+        _trim_heap()
+        return min(memory, resident_bytes())
 
     def _allocate_disk_headroom(self) -> None:
         """Limit the bytes that this node's clients may publish, so that no node's disk fills up.

@@ -18,6 +18,7 @@ from brokers.engine.control.server import ControlServer
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
 from brokers.engine.core.lease import TopologyLease
+from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.metadata.placement import SlowDiskDetector
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.management.admin import AdminApi
@@ -30,7 +31,7 @@ from brokers.engine.management.browse import BrowseApi
 from brokers.engine.management.client_details import ClientDetailsApi
 from brokers.engine.management.clients import ClientRows, ClientsApi
 from brokers.engine.management.cluster_view import ClusterRows
-from brokers.engine.management.console_host import ConsoleHostApi
+from brokers.engine.management.console_host import ConsoleFence, ConsoleHostApi
 from brokers.engine.management.dead_letter_survey import SurveyApi
 from brokers.engine.management.exchange_traffic import TrafficApi
 from brokers.engine.management.forced_recovery import ForcedRecoveryApi
@@ -85,6 +86,7 @@ from brokers.engine.node.queues.manager import Queues
 from brokers.engine.node.queues.replica_store import ReplicaStore
 from brokers.engine.node.queues.scrub import Scrub
 from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
+from brokers.engine.node.resource_limits import ResourceLimits
 from brokers.engine.node.scheduler import Scheduler
 from brokers.engine.storage.errors import LogFull
 from brokers.engine.storage.sync_marker import SyncMarker
@@ -122,6 +124,8 @@ class Node:
         self.scheduler = Scheduler(loop, self._turn)
         # Invalid settings must be reported before the log is opened.
         listener_config = ListenerConfig.from_environment(config, me)
+        local_nodes = sum(1 for node in config.nodes if node.host == me.host)
+        self.memory = MemoryBudget(ResourceLimits.from_environment(local_nodes, 0).memory_bytes)
         self._default_access = DefaultAccess.from_environment()
         self._definitions = StartupDefinitions(self.local)
         credentials = Credentials(config)
@@ -129,6 +133,7 @@ class Node:
         self._build_cluster(credentials)
         self._build_broker(credentials, listener_config)
         committer = Committer(self.scheduler, self.broker)
+        self.console_fence: ConsoleFence = ConsoleFence(self.metadata, committer, self.lease, self.broker)
         self._build_state_machines(committer, credentials)
         self.startup.recover()
         self._build_statistics(listener_config)
@@ -152,7 +157,9 @@ class Node:
             wake=self.scheduler.wake,
             on_failure=self._on_log_failure,
             peer_ids=[node.id for node in config.nodes if node.id != me.id],
+            scale_buffer=self.memory.scale_buffer,
         )
+        self.memory.add_cache(self.replication.log.resize_caches)
         self.peers: Peers = Peers(
             me,
             boot,
@@ -167,6 +174,7 @@ class Node:
             on_up=lambda node, peer_boot: self.dispatcher.on_peer_up(node, peer_boot),
             on_down=lambda node: self.dispatcher.on_peer_down(node),
             on_frame=lambda node, channel, frame, rest: self.dispatcher.on_frame(node, channel, frame, rest),
+            scale_buffer=self.memory.scale_buffer,
         )
         self.peers.trust(config.rotating_certificates())
         self.directory = Directory(self.metadata, self.local, self.peers)
@@ -185,7 +193,14 @@ class Node:
             on_event=lambda event: self.applier.on_event(event),
             on_own_change=lambda command, result: self.broker.events.command_applied(command, result),
         )
-        self.calls = Calls(self.metadata, self.local, self.directory, self.peers, self.lease)
+        self.calls = Calls(
+            self.metadata,
+            self.local,
+            self.directory,
+            self.peers,
+            self.lease,
+            fence=lambda method, params, run: self.console_fence.run(method, params, run),
+        )
         self._locator = Locator(self.metadata, self.local, credentials, self.peers, self.calls)
         self.compaction = Compaction(self.replication.log, self.scheduler.loop)
         self.disks = SlowDiskDetector()
@@ -210,6 +225,7 @@ class Node:
             self.replication,
             self.lease,
             revocation,
+            self.memory,
             is_congested=self.sockets.is_congested,
             unreachable_nodes=lambda: self.lost_nodes.unreachable(),
             on_dead_letters=lambda leader: self.dead_letters.send(leader),
@@ -704,6 +720,7 @@ class Node:
             now = scheduler.now()
             scheduler.awake.tick(now)
             self.alarms.record_loop_delay(now - last_tick_at - TICK)
+            self.console_fence.tick()
             self.lease.tick()
             self.backpressure.tick()
             self.alarms.tick()

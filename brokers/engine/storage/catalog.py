@@ -31,6 +31,9 @@ from brokers.engine.storage.table import GroupSummary, SegmentTable
 MIB = 1 << 20
 MIN_SEGMENTS_PER_DISK = 128
 """Space is freed one segment at a time, so a segment may take at most 1/N of its disk."""
+ENTRY_OVERHEAD_BYTES = 300
+"""The memory of a cached entry besides its payload: the tuple, its integers, and its slots in two indexes."""
+MIN_OPEN_SEGMENTS = 2
 MIN_SEGMENT_BYTES = 8 * MIB
 """Lower bound of the segment size: a segment must hold a node's largest single write."""
 
@@ -42,7 +45,7 @@ class LogSettings:
     segment_bytes: int = 64 * MIB
     """The writer starts a new segment when the current one reaches this size."""
     cache_bytes: int = 64 * MIB
-    """Payload bytes cached for followers and consumers near the tail. Unsynced payloads may exceed this limit."""
+    """Full size of the cache for followers and consumers near the tail. Unsynced entries may exceed it."""
     batch_bytes: int = 16 * MIB
     """Maximum size of one group commit, which bounds the duration of one fsync."""
     preallocate: bool = True
@@ -76,6 +79,7 @@ class Catalog:
         self.groups: dict[int, GroupLog] = {}
         self.segments: dict[int, Segment] = {}
         self.open_segments = OpenSegments(settings.open_segments)
+        self._settings = settings
         self._cache_limit = settings.cache_bytes
         self._tail: deque[Entry] = deque()
         self._tail_synced = 0
@@ -131,7 +135,7 @@ class Catalog:
         if entry.kind == KIND_CONFIG:
             group.config_indexes.append(index)
         self._tail.append(entry)
-        self.tail_bytes += len(entry.payload)
+        self.tail_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
 
     @staticmethod
     def _discard_snapshot(group: GroupLog) -> None:
@@ -259,16 +263,23 @@ class Catalog:
         spans.append(Extent(first, last, number))
         self.segments[number].live_spans += 1
 
+    def resize_caches(self, fraction: float) -> None:
+        """See ``Log.resize_caches``."""
+        self._cache_limit = int(self._settings.cache_bytes * fraction)
+        self.evict()
+        self.open_segments.resize(max(MIN_OPEN_SEGMENTS, int(self._settings.open_segments * fraction)))
+
     def evict(self) -> None:
         """Evict the oldest synced entries while the remaining entries still fill the cache.
 
         An entry larger than the cache is therefore still cached when it is applied. Unsynced entries are
         never evicted, because they cannot be read from disk yet.
         """
-        while self._tail_synced and self.tail_bytes - len(self._tail[0].payload) >= self._cache_limit:
+        limit = self._cache_limit + ENTRY_OVERHEAD_BYTES
+        while self._tail_synced and self.tail_bytes - len(self._tail[0].payload) >= limit:
             entry = self._tail.popleft()
             self._tail_synced -= 1
-            self.tail_bytes -= len(entry.payload)
+            self.tail_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
             group = self.groups.get(entry.group)
             if group is not None and group.cached_entries.get(entry.index) is entry:
                 del group.cached_entries[entry.index]

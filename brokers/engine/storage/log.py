@@ -284,6 +284,11 @@ class Log:
             since = self._writer.waiting_since()
         return 0.0 if since is None else max(0.0, now - since)
 
+    def resize_caches(self, fraction: float) -> None:
+        """Limit the tail cache and the mapped index files to a fraction of their size in ``LogSettings``."""
+        with self._catalog.lock:
+            self._catalog.resize_caches(fraction)
+
     def free_bytes(self) -> int:
         """Return the free space of the log's file system."""
         return shutil.disk_usage(self._folder).free

@@ -110,6 +110,11 @@ class OpenSegments:
             self._open.popitem(last=False)
         return handle
 
+    def resize(self, limit: int) -> None:
+        self._limit = limit
+        while len(self._open) > limit:
+            self._open.popitem(last=False)
+
     def drop(self, number: int) -> None:
         """Evict the handle of a segment that was deleted or compacted."""
         self._open.pop(number, None)

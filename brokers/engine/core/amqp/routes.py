@@ -14,6 +14,10 @@ PUBLISH_IDS = (60, 40)
 """Class and method of ``basic.publish``."""
 
 ROUTE_CACHE_CAPACITY = 65_536
+ROUTE_POOL_BYTES = 64 << 20
+"""Full size of the route caches of all connections together."""
+ROUTE_OVERHEAD_BYTES = 700
+"""The memory of a cached route with the longest names, and of its target."""
 
 
 class RouteCache(dict[bytes, "Target"]):
@@ -32,6 +36,9 @@ class RouteCache(dict[bytes, "Target"]):
             self.clear()
         self._free_capacity -= size
         self[route] = target
+
+    def memory_bytes(self) -> int:
+        return ROUTE_OVERHEAD_BYTES * len(self) + 8 * (ROUTE_CACHE_CAPACITY - self._free_capacity)
 
     def clear(self) -> None:
         super().clear()

@@ -190,6 +190,10 @@ class EntryMessages:
         self.ends: tuple[int, ...] = unpack_from(f">{self.count}I", payload, TABLE_OFFSET)
         self.start = TABLE_OFFSET + 4 * self.count
 
+    def memory_bytes(self) -> int:
+        """Return the memory of this object, including an integer object for each end offset."""
+        return 400 + 40 * self.count + len(self.payload)
+
     def slice(self, first: int, end: int) -> tuple[list[int], bytes]:
         """Return the end offsets, relative to the first message, and the raw bytes of messages [first, end)."""
         base_offset = self.ends[first - 1] if first else 0

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
+
+RUN_BYTES = 40
+"""The memory of one group of similar publish entries in a ``PositionIndex``."""
 
 
 class Location(NamedTuple):
@@ -24,7 +28,7 @@ class PositionIndex:
     __slots__ = ("_bases", "_counts", "_entries", "_indexes", "_strides")
 
     def __init__(self, ints: Iterable[int] = ()) -> None:
-        values = list(ints)
+        values = array("q", ints)
         self._bases = values[0::5]
         """The first message position of each group of similar publish entries."""
         self._indexes = values[1::5]
@@ -45,6 +49,10 @@ class PositionIndex:
     def __len__(self) -> int:
         """Return the size of the index, in groups of similar publish entries."""
         return len(self._bases)
+
+    def start_of_last(self, runs: int) -> int:
+        """Return the first message position of the last ``runs`` groups, from 1 to ``len(self)``."""
+        return self._bases[-runs]
 
     def append(self, base: int, index: int, count: int) -> None:
         """Record that the entry at log ``index`` holds the messages at positions [base, base + count)."""

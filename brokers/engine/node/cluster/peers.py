@@ -301,7 +301,9 @@ class Peers:
         on_up: Callable[[int, int], None],
         on_down: Callable[[int], None],
         on_frame: Callable[[int, int, bytes, bytes], None],
+        scale_buffer: Callable[[int], int] = int,
     ) -> None:
+        self._max_backlog_bytes = scale_buffer(MAX_CHANNEL_BACKLOG_BYTES)
         self._me = me
         self._boot = boot
         self._cluster = cluster
@@ -645,7 +647,7 @@ class Peers:
     def is_backlogged(self, node: int, channel: int) -> bool:
         """Return whether producers must pause because too much of ``channel`` is queued for ``node``."""
         link = self.links.get(node)
-        return link is not None and link.outbox.waiting[channel] > MAX_CHANNEL_BACKLOG_BYTES
+        return link is not None and link.outbox.waiting[channel] > self._max_backlog_bytes
 
     def drop(self, node: int, channel: int, lane: Hashable) -> None:
         """Discard the unsent messages for ``node`` that have this channel and ordering key (``lane``)."""

@@ -7,6 +7,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -73,6 +74,7 @@ class Replication:
         wake: Callable[[], None],
         on_failure: Callable[[Exception], None],
         peer_ids: Collection[int],
+        scale_buffer: Callable[[int], int] = int,
     ) -> None:
         self._loop = loop
         self._me = me
@@ -104,6 +106,7 @@ class Replication:
         """
         # Clients wait for topology changes on every node: see ``core.lease``.
         settings = Settings(eager_groups=frozenset({METADATA_GROUP}))
+        settings = replace(settings, max_inflight_bytes=scale_buffer(settings.max_inflight_bytes))
         self.multi = Multi(me, boot, self.log, random.Random(), settings)  # noqa: S311  # for timeouts
         self.elections = 0
         """The number of elections that this node has started, across all groups."""

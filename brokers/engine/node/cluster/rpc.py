@@ -73,8 +73,15 @@ class Calls:
     """The registry of control API ``methods``, and the RPC client and server for calls between nodes."""
 
     def __init__(
-        self, metadata: Metadata, local: LocalNode, directory: Directory, peers: Peers, lease: TopologyLease
+        self,
+        metadata: Metadata,
+        local: LocalNode,
+        directory: Directory,
+        peers: Peers,
+        lease: TopologyLease,
+        fence: Callable[[str, Params, Method], Awaitable[object]],
     ) -> None:
+        self._fence = fence
         self._metadata = metadata
         self._local = local
         self._directory = directory
@@ -100,6 +107,8 @@ class Calls:
         user = actor.get("user") if isinstance(actor, dict) else None
         calling_user.set(user if isinstance(user, str) else "")
         try:
+            if protocol.CONSOLE_TOKEN in params:
+                return await self._fence(method, params, handler)
             return await handler(params)
         except AmqpError as error:
             raise to_control_error(error, protocol.BAD_PARAMS) from error

@@ -11,7 +11,9 @@ import asyncio
 import logging
 import time
 
+from brokers.engine.core.memory import MIN_LIMIT_BYTES
 from brokers.engine.core.metadata.state_machine import Metadata
+from brokers.engine.core.queue.positions import RUN_BYTES
 from brokers.engine.node.cluster.metadata_service import METADATA_GROUP
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.queues.manager import Queues
@@ -32,6 +34,9 @@ MAX_LOG_FRACTION = 0.25
 """Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MIN_FREE_FRACTION = 0.1
 """Nothing is retained if the free space is below this fraction of the available space."""
+INDEX_MEMORY_FRACTION = 1 / 8
+"""Fraction of the memory limit for the position indexes of all queues. Beyond it, old history is released."""
+INDEX_COUNT_INTERVAL_S = 1.0
 RELOCATE_ABOVE_BYTES = 64 << 20
 """If a few old messages pin more than this much of a queue's log, those messages are relocated."""
 TIME_SLICE_S = 0.002
@@ -52,6 +57,9 @@ class Snapshots:
         """The time at which the start of the newest log segment was noticed."""
         self._unread_until = 0.0
         self._is_disk_low = False
+        self._index_runs = 0
+        """The total length of the position indexes of all replicas."""
+        self._count_runs_at = 0.0
 
     def retain_unread(self, until: float) -> None:
         """Retain the log entries that the archiver has not read (see ``management.archive``) until ``until``.
@@ -102,6 +110,8 @@ class Snapshots:
     def _take_snapshot(self, replica: DurableReplica, now: float) -> None:
         state = replica.state
         state.retain_from = self._retain_from(replica)
+        if state.retain_from is not None:
+            state.retain_from = max(state.retain_from, self._first_position_within_memory(replica, now))
         held = replica.held_from(now)
         if held is not None and (state.retain_from is None or held < state.retain_from):
             state.retain_from = held
@@ -124,6 +134,28 @@ class Snapshots:
         factor = self._retention_factor()
         size = int(settings.retention_bytes * factor)
         return replica.state.marks.keep_from(size, int(settings.retention * factor), replica.clock())
+
+    def _first_position_within_memory(self, replica: DurableReplica, now: float) -> int:
+        """Return the oldest position whose index fits in memory. Small messages reach this limit before the disk's.
+
+        A queue may use an equal share, or more while other queues leave room. The retained messages of a stream
+        are its content, and are not released for this reason.
+        """
+        replicas, index = self._queues.replicas, replica.state.index
+        limit_bytes = max(self._queues.memory.limit_bytes, MIN_LIMIT_BYTES)
+        max_runs = int(limit_bytes * INDEX_MEMORY_FRACTION) // RUN_BYTES
+        share = max(1, max_runs // len(replicas))
+        settings = self._queues.settings(replica.group)
+        if len(index) <= share or settings is None or settings.stream:
+            return 0
+        if now >= self._count_runs_at:
+            self._count_runs_at = now + INDEX_COUNT_INTERVAL_S
+            self._index_runs = sum(len(other.state.index) for other in replicas.values())
+        excess = min(self._index_runs - max_runs, len(index) - share)
+        if excess <= 0:
+            return 0
+        self._index_runs -= excess
+        return index.start_of_last(len(index) - excess)
 
     def _retention_factor(self) -> float:
         """Return the fraction of the configured retention that the disk allows, from 0 to 1.

@@ -15,7 +15,6 @@ from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.session.link import QueueLink
-from brokers.engine.node import alarms
 from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
@@ -30,10 +29,10 @@ STALLED_AFTER_S = 0.5
 NOTIFY_AFTER_S = 3.0
 """Publishers receive ``connection.blocked`` when a stalled link has had no leader for this long."""
 LINK_BACKLOG_FRACTION = 1 / 16
-"""Backlog at which a stalled link throttles its publishers, as a fraction of ``alarms.THROTTLE_ABOVE_BYTES``."""
+"""Backlog at which a stalled link throttles its publishers, as a fraction of ``Alarms.throttle_bytes``."""
 SLOW_LINKS_FACTOR = 4
 """Stalled links that have a leader are left out of the node-wide sum up to this multiple of
-``alarms.THROTTLE_ABOVE_BYTES``.
+``Alarms.throttle_bytes``.
 
 Beyond that, the disks are slow for many publishers, and all of them have to wait.
 """
@@ -78,7 +77,7 @@ class QueueBackpressure:
         """The uncommitted bytes of stalled queues, which do not count toward the node-wide publish throttle."""
         total = sum(link.backlog_bytes for link in self._stalled)
         with_leader = sum(link.backlog_bytes for link in self._stalled if link.leader is not None)
-        return total - max(0, with_leader - SLOW_LINKS_FACTOR * alarms.THROTTLE_ABOVE_BYTES)
+        return total - max(0, with_leader - SLOW_LINKS_FACTOR * self._alarms.throttle_bytes)
 
     def admit(self, channel: Channel, link: QueueLink) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
@@ -107,13 +106,13 @@ class QueueBackpressure:
         self._check_at = now + CHECK_INTERVAL_S
         self._find_stalled(now)
         self._leaderless_bytes = sum(link.backlog_bytes for link in self._stalled if link.leader is None)
-        is_over_limit = sum(link.backlog_bytes for link in self._stalled) > alarms.THROTTLE_ABOVE_BYTES
+        is_over_limit = sum(link.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
         throttled: set[Connection] = set()
         reasons: dict[Connection, str] = {}
         for link in self._stalled:
             backlog = self._backlogs[link]
             link.is_congested = (
-                is_over_limit or link.backlog_bytes > alarms.THROTTLE_ABOVE_BYTES * LINK_BACKLOG_FRACTION
+                is_over_limit or link.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
             )
             backlog.connections &= self._connections.keys()
             if link.is_congested:

@@ -18,7 +18,7 @@ from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
 from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, Delivery, ReplyCallback, Target
 from brokers.engine.core.amqp.properties import decode_properties
-from brokers.engine.core.amqp.routes import split_route
+from brokers.engine.core.amqp.routes import ROUTE_POOL_BYTES, split_route
 from brokers.engine.core.messages.dead_lettering import X_DEATH, mark_republished, rewrite_header
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import check_not_console_vhost
@@ -198,6 +198,7 @@ class NodeBroker:
         self._by_vhost: dict[str, set[Connection]] = {}
         self._by_user: dict[str, set[Connection]] = {}
         """Connections that have logged in, by user name."""
+        self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
         self._caching: set[Connection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
         self.flow = flow
@@ -460,6 +461,7 @@ class NodeBroker:
         if connection_id is not None:
             self.counters.on_connection_closed(connection, self._metadata.state.vhosts.get(connection.vhost))
         self._caching.discard(connection)
+        self._route_pool.release(connection.routes.clear)
         self.traffic.on_connection_closed(connection)
         self.revocation.forget(connection)
         if self.token_logins is not None:
@@ -530,6 +532,7 @@ class NodeBroker:
         caching, self._caching = self._caching, set()
         for connection in caching:
             connection.routes.clear()
+            self._route_pool.release(connection.routes.clear)
             connection.checked_header = b""
 
     def _update_tracing(self, connection: Connection, vhost: str) -> None:
@@ -575,6 +578,7 @@ class NodeBroker:
                 target = self._sampled(target, vhost, visited)
         self._caching.add(connection)
         connection.routes.store(route, target, len(queues or ()))
+        self._route_pool.account(connection.routes.clear, connection.routes.memory_bytes())
         return target
 
     def resolve_special(self, channel: Channel, route: bytes, header: bytes) -> Target:

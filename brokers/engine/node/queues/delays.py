@@ -51,6 +51,10 @@ if TYPE_CHECKING:
 
 MAX_SCHEDULE_SIZE = 200_000
 """Maximum number of due times in memory per exchange. Later ones are read from the log again when needed."""
+MAX_SCHEDULED_PER_NODE = 400_000
+"""Full size of all schedules together. A due time takes about 130 bytes."""
+MIN_SCHEDULE_SIZE = 1000
+"""A smaller schedule would spend its time on rescanning the log."""
 MAX_IN_FLIGHT = 2_000
 """Maximum number of released but uncommitted messages per exchange."""
 TIME_SLICE_S = 0.005
@@ -83,9 +87,14 @@ class Schedule:
         if self._horizon is not None and item >= self._horizon:
             return
         heappush(self._heap, item)
-        if len(self._heap) > self._limit:
+        self.resize(self._limit)
+
+    def resize(self, limit: int) -> None:
+        """Set the maximum number of due times, and drop the later ones if there are more."""
+        self._limit = limit
+        if len(self._heap) > limit:
             # In ascending order, so that the list is a heap again.
-            self._heap = nsmallest(max(1, self._limit // 2) + 1, self._heap)
+            self._heap = nsmallest(max(1, limit // 2) + 1, self._heap)
             self._horizon = self._heap.pop()
 
     def pop_due(self, now: int) -> int | None:
@@ -131,7 +140,9 @@ class Releaser:
         self._backoff = backoff
         self._paused_until = 0
 
-    def turn(self, clock: Callable[[], float], deadline: float) -> bool:
+    def turn(
+        self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
+    ) -> bool:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
         if not self._queues.can_route() or not self._queues.confirm_leadership(self._replica):
             return False
@@ -139,6 +150,7 @@ class Releaser:
         if self._schedule.needs_rescan(now):
             self._schedule = Schedule()
             self._cursor = self._replica.state.settled.floor
+        self._schedule.resize(schedule_size)
         while self._cursor < self._replica.state.next_position:
             if clock() > deadline:
                 return True
@@ -266,6 +278,11 @@ class Delays:
         self._releasers: dict[int, Releaser | None] = {}
         self._continue_timer: asyncio.TimerHandle | None = None
         self._backoff = OverBudgetBackoff()
+        self._max_scheduled = MAX_SCHEDULED_PER_NODE
+        queues.memory.add_cache(self._resize_schedules)
+
+    def _resize_schedules(self, fraction: float) -> None:
+        self._max_scheduled = int(MAX_SCHEDULED_PER_NODE * fraction)
 
     def add(self, group: int) -> None:
         """Register the internal queue of a delayed exchange."""
@@ -291,11 +308,13 @@ class Delays:
         """Release the due messages of the exchanges that this node leads. Called on every tick."""
         has_more = False
         deadline = self._loop.time() + TIME_SLICE_S
+        share = self._max_scheduled // max(1, len(self._releasers))
+        schedule_size = min(MAX_SCHEDULE_SIZE, max(MIN_SCHEDULE_SIZE, share))
         for group in list(self._releasers):
             if (releaser := self.releaser(group)) is None:
                 continue
             with self._queues.fences.guard(group):
-                has_more = releaser.turn(self._loop.time, deadline) or has_more
+                has_more = releaser.turn(self._loop.time, deadline, schedule_size) or has_more
             if self._loop.time() > deadline:
                 # Move it to the end, so that the other exchanges go first next time.
                 self._releasers[group] = self._releasers.pop(group)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from brokers.engine.control.rows import LeaderChange
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.peer_stream import Loopback
@@ -34,7 +35,13 @@ from brokers.engine.core.session.link import PublishBacklog, QueueLink
 from brokers.engine.core.session.recorder import encode_consumer_identity
 from brokers.engine.node.cluster.peers import DELIVERY, SESSION, Peers
 from brokers.engine.node.queues.fences import Fences, Guard, contain
-from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica, TransientReplica
+from brokers.engine.node.queues.replicas import (
+    ENTRY_POOL_BYTES,
+    RELOCATE_ABOVE_BYTES,
+    DurableReplica,
+    QueueReplica,
+    TransientReplica,
+)
 from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
@@ -70,6 +77,7 @@ class Queues:
         replication: Replication,
         lease: TopologyLease,
         revocation: Revocation,
+        memory: MemoryBudget,
         *,
         is_congested: Callable[[Consumer], bool],
         unreachable_nodes: Callable[[], set[int]],
@@ -88,6 +96,8 @@ class Queues:
         self._lease = lease
         self._revocation = revocation
         self.clock = self._clock.now
+        self.memory = memory
+        self.entry_pool = memory.add_pool(ENTRY_POOL_BYTES)
         self.load = PublishBacklog()
         self.fences = Fences(self._local.me.id, self._on_fault)
         self.replicas: dict[int, QueueReplica] = {}
@@ -310,7 +320,7 @@ class Queues:
     def add_replica(self, group: int, state: QueueState) -> None:
         """Add a durable replica of ``group`` whose log continues from ``state``."""
         self.replicas[group] = DurableReplica(
-            group, state, self.clock, self._replication.log, self._replication
+            group, state, self.clock, self._replication.log, self._replication, self.entry_pool
         )
         self._track_message_groups(self.replicas[group])
 
@@ -323,7 +333,13 @@ class Queues:
 
     def add_transient(self, info: QueueInfo) -> None:
         """Add a transient queue and start its leader."""
-        replica = TransientReplica(info.group, info.arguments, self.clock)
+        replica = TransientReplica(
+            info.group,
+            info.arguments,
+            self.clock,
+            self.entry_pool,
+            self.memory.scale_buffer(RELOCATE_ABOVE_BYTES),
+        )
         self.replicas[info.group] = replica
         if info.exclusive is not None:
             # No peer can have a consumer to report, so the declaration need not pay for the handshakes.

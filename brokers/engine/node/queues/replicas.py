@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from brokers.engine.control.rows import LeaderChange
+from brokers.engine.core.memory import CachePool
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.queue.entries import JOURNAL, MOVE, PUBLISH_KINDS, EntryMessages, SettleOutcome
 from brokers.engine.core.queue.journal import JournalApplied
@@ -21,6 +22,8 @@ from brokers.engine.core.session.recorder import UnjournaledEvents
 MAX_CACHED_ENTRIES = 16
 MAX_CACHED_BYTES = 16 << 20
 """Limit of each queue's entry cache. A single entry may exceed it."""
+ENTRY_POOL_BYTES = 64 << 20
+"""Full size of the entry caches and the decoded journals of all queues together."""
 SEARCH_BATCH_ENTRIES = 1000
 """Number of entries that one ``search`` call covers if the queue has no log."""
 RELOCATE_ABOVE_BYTES = 32 << 20
@@ -57,7 +60,7 @@ class MessageCounts:
 class QueueReplica:
     """A queue's replica on this node. ``clock()`` returns the time by which messages age (see ``clocks``)."""
 
-    def __init__(self, group: int, state: QueueState, clock: Callable[[], int]) -> None:
+    def __init__(self, group: int, state: QueueState, clock: Callable[[], int], pool: CachePool) -> None:
         self.group = group
         self.state = state
         self.clock = clock
@@ -82,9 +85,10 @@ class QueueReplica:
         """The log index up to which the archiver has read."""
         self._cache: OrderedDict[int, EntryMessages] = OrderedDict()
         self._cached_bytes = 0
+        self.pool = pool
 
     def retire(self) -> None:
-        """Discard the leader.
+        """Discard the leader and the cached entries.
 
         The leader and its components form reference cycles. Breaking them here spares the garbage collector a
         long pause to free all leaders that were discarded since its last run.
@@ -92,6 +96,12 @@ class QueueReplica:
         if self.leader is not None:
             self.leader.dispatcher.check_expiry = None
             self.leader = None
+        self._clear_cache()
+        self.pool.release(self._clear_cache)
+
+    def _clear_cache(self) -> None:
+        self._cache.clear()
+        self._cached_bytes = 0
 
     def propose(self, payload: bytes) -> int | None:
         """Append to the queue's log. Return the entry's index, or None if this node cannot propose."""
@@ -142,9 +152,10 @@ class QueueReplica:
     def _cache_entry(self, index: int, messages: EntryMessages) -> None:
         cache = self._cache
         cache[index] = messages
-        self._cached_bytes += len(messages.payload)
+        self._cached_bytes += messages.memory_bytes()
         while len(cache) > MAX_CACHED_ENTRIES or (self._cached_bytes > MAX_CACHED_BYTES and len(cache) > 1):
-            self._cached_bytes -= len(cache.popitem(last=False)[1].payload)
+            self._cached_bytes -= cache.popitem(last=False)[1].memory_bytes()
+        self.pool.account(self._clear_cache, self._cached_bytes)
 
     def _load(self, index: int) -> bytes:
         raise NotImplementedError
@@ -202,8 +213,9 @@ class DurableReplica(QueueReplica):
         clock: Callable[[], int],
         log: SearchableLog,
         consensus: Consensus,
+        pool: CachePool,
     ) -> None:
-        super().__init__(group, state, clock)
+        super().__init__(group, state, clock, pool)
         self._log = log
         self._consensus = consensus
         self.unjournaled = UnjournaledEvents()
@@ -254,8 +266,6 @@ class DurableReplica(QueueReplica):
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the state with a snapshot from disk or from the group's leader."""
         self.retire()
-        self._cache.clear()
-        self._cached_bytes = 0
         self.is_applying = True
         self.state = QueueState.load(snapshot.state)
         self.state.applied = self.snapshot_index = snapshot.index
@@ -285,12 +295,19 @@ class Consensus(Protocol):
 class TransientReplica(QueueReplica):
     """A queue that exists only in this node's memory. Its entries commit without replication."""
 
-    def __init__(self, group: int, arguments: Arguments, clock: Callable[[], int]) -> None:
-        super().__init__(group, QueueState.from_arguments(arguments), clock)
+    def __init__(
+        self,
+        group: int,
+        arguments: Arguments,
+        clock: Callable[[], int],
+        pool: CachePool,
+        relocate_above_bytes: int,
+    ) -> None:
+        super().__init__(group, QueueState.from_arguments(arguments), clock, pool)
         self._payloads: dict[int, bytes] = {}
         self._proposed: deque[tuple[int, bytes]] = deque()
         self._last_index = 0
-        self._next_relocation_at = RELOCATE_ABOVE_BYTES
+        self._relocate_above_bytes = self._next_relocation_at = relocate_above_bytes
         """The total of published bytes at which to check for old messages again."""
         self.state.open_term(0)
 
@@ -317,8 +334,10 @@ class TransientReplica(QueueReplica):
         payloads = self._payloads
         while payloads and (oldest := next(iter(payloads))) < floor:
             del payloads[oldest]
+        if not payloads:
+            payloads.clear()  # Deleting the items does not free the hash table.
         total = self.state.marks.total
         if total >= self._next_relocation_at and self.leader is not None:
-            self._next_relocation_at = total + RELOCATE_ABOVE_BYTES
-            self.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES)
+            self._next_relocation_at = total + self._relocate_above_bytes
+            self.leader.compactor.maybe_start(self._relocate_above_bytes)
         return True

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from brokers.adapters.embedded import cluster as embedded
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, OutcomeUnknown
+from brokers.adapters.errors import ClusterError, ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.engine.config import LOOPBACK, ClusterConfig, NodeConfig
-from brokers.engine.control.protocol import TIMEOUT, ControlError
+from brokers.engine.control.protocol import CONSOLE_TOKEN, FENCED, TIMEOUT, ControlError
+from brokers.supervisor import console_host
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 
@@ -33,6 +34,21 @@ def test_timeout_of_a_forwarded_call_is_not_a_rejection(
     monkeypatch.setattr(cluster, "_config", lambda: None)
     with pytest.raises(error, match="in time"):
         cluster._call(method, {})
+
+
+def test_fenced_call_is_a_rejection_that_is_not_retried(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def call(method: str, params: dict[str, Any], **options: Any) -> None:
+        raise ControlError(FENCED, f"token {params[CONSOLE_TOKEN]}")
+
+    console_host.ensure_token(tmp_path)
+    monkeypatch.setattr(embedded, "cached_client", lambda config: SimpleNamespace(call=call))
+    cluster = embedded.EmbeddedCluster(tmp_path)
+    monkeypatch.setattr(cluster, "_config", lambda: None)
+    with pytest.raises(RequestRejected, match="token unclaimed") as error:
+        cluster._call("purge_queue", {})
+    assert error.type is RequestRejected
 
 
 def test_watch_fails_over_to_a_node_that_joined_later(tmp_path: Path) -> None:

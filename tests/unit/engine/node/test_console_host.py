@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import ControlClient
+from brokers.engine.control.client import READ_ONLY_METHODS, ControlClient
+from brokers.engine.control.protocol import FENCED, OUTCOME_UNKNOWN, ControlError
 from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.files import write_atomically
 from brokers.engine.management.console_host import remove_legacy_copies
 from brokers.supervisor import console_host
-from tests.unit.engine.node.test_bounded_work import Broker, Run, run
+from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
 
 __all__ = ["run"]
 
@@ -56,5 +58,59 @@ def test_a_consumer_in_the_default_virtual_host_blocks_only_the_first_claim(
         await broker.call("set_console_host", host="10.0.0.1")
         await asyncio.to_thread(console_host.claim, tmp_path, "tasks")
         assert (await broker.call("console_host"))["host"] == "10.0.0.2"
+        purge = console_host.with_token(tmp_path, "purge_queue", {"name": "tasks"})
+        await broker.call("purge_queue", **purge)
+        await asyncio.to_thread(console_host.claim, tmp_path, "tasks")
+        with pytest.raises(ControlError, match="this console was replaced"):
+            await broker.call("purge_queue", **purge)
+
+    run(scenario)
+
+
+def test_every_change_of_a_replaced_console_is_refused(run: Run, tmp_path: Path) -> None:
+    async def scenario(broker: Broker) -> None:
+        console_host.ensure_token(tmp_path)
+        await broker.call("set_console_host", host="10.0.0.2", token="new")
+        assert broker.node.calls.methods.keys() >= READ_ONLY_METHODS
+        for method in broker.node.calls.methods.keys() - READ_ONLY_METHODS:
+            with pytest.raises(ControlError, match=r"replaced by the one on 10\.0\.0\.2") as error:
+                await broker.call(method, **console_host.with_token(tmp_path, method, {}))
+            assert error.value.code == FENCED
+        assert await broker.call("list_users", **console_host.with_token(tmp_path, "list_users", {}))
+
+    run(scenario)
+
+
+def test_a_partitioned_node_checks_the_token_after_it_has_caught_up(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        await broker.call("declare_queue", name="orders")
+        await broker.call("publish", routing_key="orders", payload="x")
+        await broker.call("set_console_host", host="10.0.0.1", token="old")
+        with monkeypatch.context() as partition:
+            partition.setattr(broker.node.lease, "is_valid", lambda: is_healed)
+            is_healed = False
+            purge = asyncio.create_task(broker.call("purge_queue", name="orders", console_token="old"))
+            await asyncio.sleep(0)
+            broker.node.metadata.state.vhosts[CONSOLE_VHOST].tags = ("host:10.0.0.2", "token:new")
+            is_healed = True
+            with pytest.raises(ControlError) as error:
+                await purge
+        assert (error.value.code, broker.messages("orders")) == (FENCED, 1)
+
+    run(scenario)
+
+
+def test_a_takeover_interrupts_a_waiting_call(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        broker.node.calls.methods["wait"] = lambda params: asyncio.Event().wait()
+        await broker.call("set_console_host", host="10.0.0.1", token="old")
+        waiting = asyncio.create_task(broker.call("wait", console_token="old"))
+        await broker.call("set_console_host", host="10.0.0.2", token="new")
+        await until(waiting.done)
+        with pytest.raises(ControlError, match="interrupted") as error:
+            await waiting
+        assert error.value.code == OUTCOME_UNKNOWN
 
     run(scenario)

@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 from brokers.engine.control.protocol import ControlError
+from brokers.engine.core.memory import CachePool, MemoryBudget
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue import entries
@@ -61,7 +62,7 @@ def state_with_messages(count: int) -> QueueState:
 def host_replica(state: QueueState, replication: FakeReplication) -> tuple[DurableReplica, SimpleNamespace]:
     """Return a replica without retention, and a fake queue registry that contains only that replica."""
     consensus = cast("Replication", replication)
-    replica = DurableReplica(5, state, lambda: 0, consensus.log, consensus)
+    replica = DurableReplica(5, state, lambda: 0, consensus.log, consensus, CachePool(1 << 20))
     settings = QueueSettings(retention_bytes=0)
     fences = Fences(1, lambda group, error: pytest.fail(repr(error)))
     return replica, SimpleNamespace(
@@ -69,6 +70,7 @@ def host_replica(state: QueueState, replication: FakeReplication) -> tuple[Durab
         unsnapshotted=OrderedDict({5: 0.0}),
         settings=lambda group: settings,
         fences=fences,
+        memory=MemoryBudget(1 << 30),
     )
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from brokers.engine.core.raft.records import HardState
+from brokers.engine.storage.catalog import ENTRY_OVERHEAD_BYTES
 from brokers.engine.storage.errors import LogFailed, LogFull
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, NoSyncDisk, entry
@@ -239,7 +240,7 @@ def test_unsynced_entries_stay_cached_regardless_of_the_cache_limit(reopen):
     entries = [entry(1, index, size=1000) for index in range(1, 50)]
     for item in entries:
         log.append(item)
-    assert log.log.stats().cached_bytes == 49_000
+    assert log.log.stats().cached_bytes == 49 * (1000 + ENTRY_OVERHEAD_BYTES)
     assert log.read_entries(1, 1, 49) == entries
     disk.gate.set()
     log.wait_until(lambda: log.synced == 49)

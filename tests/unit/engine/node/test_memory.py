@@ -1,0 +1,106 @@
+"""Caches follow the memory limit, and are emptied before publishers are blocked."""
+
+from __future__ import annotations
+
+import tracemalloc
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.memory import FULL_SIZE_LIMIT_BYTES, CachePool, MemoryBudget
+from brokers.engine.core.metadata.state_machine import Metadata
+from brokers.engine.core.queue import entries
+from brokers.engine.core.queue.positions import RUN_BYTES
+from brokers.engine.core.queue.settings import QueueSettings
+from brokers.engine.core.queue.state import QueueState
+from brokers.engine.core.raft.records import KIND_DATA, Entry
+from brokers.engine.node import alarms
+from brokers.engine.node.cluster import snapshots
+from brokers.engine.node.cluster.replication import Replication
+from brokers.engine.node.queues.manager import Queues
+from brokers.engine.storage.catalog import Catalog, LogSettings
+from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
+from tests.unit.engine.node.test_snapshots import FakeReplication, host_replica
+
+__all__ = ["run"]
+
+
+def test_caches_shrink_while_memory_is_low_and_grow_again() -> None:
+    budget = MemoryBudget(FULL_SIZE_LIMIT_BYTES // 4)
+    fractions: list[float] = []
+    budget.add_cache(fractions.append)
+    for used in (0.75, 0.85, 0.85, 1.01):
+        budget.adjust(int(budget.limit_bytes * used))
+    assert fractions == [1 / 4, 1 / 8, 1 / 16, 0]
+    for _ in range(100):
+        budget.adjust(0)
+    assert fractions[-1] == 1 / 4
+    assert budget.scale_buffer(1000) == 250
+
+
+def test_a_pool_clears_the_least_recently_filled_caches() -> None:
+    pool, caches = CachePool(100), [[number] for number in range(4)]
+    for number in (0, 1, 0, 2):
+        pool.account(caches[number].clear, 40)
+    assert caches == [[0], [], [2], [3]]
+    pool.account(caches[3].clear, 1000)
+    assert caches == [[], [], [], [3]]
+    pool.resize(1.0)
+    assert (caches[3], pool.used_bytes) == ([], 0)
+
+
+def test_the_tail_cache_counts_the_real_memory_of_tiny_entries(tmp_path: Path) -> None:
+    catalog = Catalog(tmp_path, LogSettings())
+    tracemalloc.start()
+    try:
+        for index in range(1, 10_000):
+            catalog.add([Entry(1, index, 1, KIND_DATA, index.to_bytes(2))])
+        used_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert used_bytes <= catalog.tail_bytes <= 2 * used_bytes
+
+
+def test_caches_alone_never_raise_the_alarm(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        node, client = broker.node, await broker.connect()
+        for name in "abc":
+            await broker.call("declare_queue", name=name)
+            await broker.call("publish", routing_key=name, payload="x" * 10_000)
+            client.send(m.BasicGet(name, no_ack=True))
+            await client.expect(m.BasicGetOk)
+        await until(lambda: not any(map(broker.messages, "abc")))
+        assert node.queues.entry_pool.used_bytes > 30_000
+
+        def resident_bytes() -> int:
+            cached_bytes = node.replication.log.stats().cached_bytes + node.queues.entry_pool.used_bytes
+            return node.memory.limit_bytes - 5000 + cached_bytes
+
+        monkeypatch.setattr(alarms, "resident_bytes", resident_bytes)
+        assert resident_bytes() > node.memory.limit_bytes
+        node.alarms.check()
+        assert alarms.MEMORY not in node.alarms.active
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("is_stream", "runs"), [(False, 10), (True, 100)])
+def test_history_is_released_when_its_index_exceeds_the_memory_share(
+    monkeypatch: pytest.MonkeyPatch, is_stream: bool, runs: int
+) -> None:
+    state = QueueState()
+    for serial in range(1, 101):
+        count = 1 + serial % 2  # Unequal batches cannot share a run.
+        message = [b"\0\0", b"\0\0\0\0", b"", b"x"]
+        batch = entries.encode_batch(1, serial, [7, 14][:count], message * count)
+        state.apply(serial, entries.encode_publish(0, batch))
+    state.apply(101, entries.encode_settle(entries.SettleOutcome.ACK, [(0, state.next_position)]))
+    replication = FakeReplication()
+    replica, queues = host_replica(state, replication)
+    replica.snapshot_index = 0
+    queues.settings = lambda group: QueueSettings(stream=is_stream, retention_bytes=1 << 30, retention=1000)
+    monkeypatch.setattr(snapshots, "INDEX_MEMORY_FRACTION", 10 * RUN_BYTES / queues.memory.limit_bytes)
+    snapshots.Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata()).check(1000.0)
+    assert len(state.index) == runs
