@@ -107,6 +107,7 @@ def test_a_takeover_interrupts_a_waiting_call(run: Run) -> None:
         broker.node.calls.methods["wait"] = lambda params: asyncio.Event().wait()
         await broker.call("set_console_host", host="10.0.0.1", token="old")
         waiting = asyncio.create_task(broker.call("wait", console_token="old"))
+        await asyncio.sleep(0)
         await broker.call("set_console_host", host="10.0.0.2", token="new")
         await until(waiting.done)
         with pytest.raises(ControlError, match="interrupted") as error:

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.queue.entries import SettleOutcome
 from brokers.engine.core.queue.intervals import IntervalSet
 from brokers.engine.node.pacing import OverBudgetBackoff
@@ -100,7 +101,7 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
     clock = [0.0]
     served = []
 
-    def turn(self: Releaser, time: object, until: float) -> bool:
+    def turn(self: Releaser, time: object, until: float, schedule_size: int) -> bool:
         served.append(self._replica.group)
         clock[0] = max(clock[0], until) + TIME_SLICE_S / 10
         return True
@@ -109,6 +110,7 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
     state = SimpleNamespace(settled=SimpleNamespace(floor=0))
     replicas = {group: SimpleNamespace(group=group, leader=object(), state=state) for group in range(1, 51)}
     queues: Any = SimpleNamespace(replicas=replicas, fences=Fences(1, lambda group, error: None))
+    queues.memory = MemoryBudget(1 << 30)
     metadata: Any = SimpleNamespace(state=SimpleNamespace(by_group=replicas))
     loop = SimpleNamespace(time=lambda: clock[0], call_later=lambda *when: None)
     delays = Delays(metadata, queues, cast(asyncio.AbstractEventLoop, loop))
