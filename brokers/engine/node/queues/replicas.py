@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from array import array
+from bisect import bisect_left
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -24,6 +26,8 @@ MAX_CACHED_BYTES = 16 << 20
 """Limit of each queue's entry cache. A single entry may exceed it."""
 ENTRY_POOL_BYTES = 64 << 20
 """Full size of the entry caches and the decoded journals of all queues together."""
+MAX_PACKED_BYTES = 512
+"""The largest object that CPython allocates in its own arenas."""
 SEARCH_BATCH_ENTRIES = 1000
 """Number of entries that one ``search`` call covers if the queue has no log."""
 RELOCATE_ABOVE_BYTES = 32 << 20
@@ -292,6 +296,48 @@ class Consensus(Protocol):
         """Return the (index, term) of the new entry, or None if this node cannot propose."""
 
 
+class TransientLog:
+    """The payloads of a transient queue, by log index.
+
+    Small payloads are packed into one buffer. As separate objects they would fill CPython's arenas, and any
+    surviving object keeps its whole arena resident. The memory alarm would then outlast the messages.
+    """
+
+    def __init__(self) -> None:
+        self._large: OrderedDict[int, bytes] = OrderedDict()
+        self._indexes = array("q")
+        self._offsets = array("q", [0])
+        """The start of each small payload, and the end of the last, counted from the first one ever added."""
+        self._data = bytearray()
+
+    def append(self, index: int, payload: bytes) -> None:
+        if len(payload) > MAX_PACKED_BYTES:
+            self._large[index] = payload
+        else:
+            self._indexes.append(index)
+            self._offsets.append(self._offsets[-1] + len(payload))
+            self._data += payload
+
+    def read(self, index: int) -> bytes:
+        """Return a payload. Raise ``KeyError`` if there is none at ``index``."""
+        slot, offsets = bisect_left(self._indexes, index), self._offsets
+        if slot == len(self._indexes) or self._indexes[slot] != index:
+            return self._large[index]
+        return bytes(self._data[offsets[slot] - offsets[0] : offsets[slot + 1] - offsets[0]])
+
+    def release(self, keep_from: int) -> None:
+        """Drop the payloads below ``keep_from``. Small ones go in bulk, to amortize the copy."""
+        large = self._large
+        while large and next(iter(large)) < keep_from:
+            large.popitem(last=False)
+        if not large:
+            large.clear()  # Deleting the items does not free the hash table.
+        count = bisect_left(self._indexes, keep_from)
+        if count and 2 * count >= len(self._indexes):
+            del self._data[: self._offsets[count] - self._offsets[0]]
+            del self._indexes[:count], self._offsets[:count]
+
+
 class TransientReplica(QueueReplica):
     """A queue that exists only in this node's memory. Its entries commit without replication."""
 
@@ -304,7 +350,7 @@ class TransientReplica(QueueReplica):
         relocate_above_bytes: int,
     ) -> None:
         super().__init__(group, QueueState.from_arguments(arguments), clock, pool)
-        self._payloads: dict[int, bytes] = {}
+        self._payloads = TransientLog()
         self._proposed: deque[tuple[int, bytes]] = deque()
         self._last_index = 0
         self._relocate_above_bytes = self._next_relocation_at = relocate_above_bytes
@@ -317,7 +363,7 @@ class TransientReplica(QueueReplica):
         return self._last_index
 
     def _load(self, index: int) -> bytes:
-        return self._payloads[index]
+        return self._payloads.read(index)
 
     def commit(self) -> bool:
         """Apply the proposed entries. Return whether there were any."""
@@ -326,16 +372,11 @@ class TransientReplica(QueueReplica):
         while self._proposed:
             index, payload = self._proposed.popleft()
             if payload[0] in (*PUBLISH_KINDS, MOVE):
-                self._payloads[index] = payload
+                self._payloads.append(index, payload)
             self.apply(index, payload)
         if self.holds:
             self.state.retain_from = self.held_from(time.monotonic())
-        floor = self.state.keep_from()
-        payloads = self._payloads
-        while payloads and (oldest := next(iter(payloads))) < floor:
-            del payloads[oldest]
-        if not payloads:
-            payloads.clear()  # Deleting the items does not free the hash table.
+        self._payloads.release(self.state.keep_from())
         total = self.state.marks.total
         if total >= self._next_relocation_at and self.leader is not None:
             self._next_relocation_at = total + self._relocate_above_bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
 from pathlib import Path
 from typing import cast
@@ -20,6 +21,7 @@ from brokers.engine.node import alarms
 from brokers.engine.node.cluster import snapshots
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.queues.manager import Queues
+from brokers.engine.node.queues.replicas import TransientLog
 from brokers.engine.storage.catalog import Catalog, LogSettings
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
 from tests.unit.engine.node.test_snapshots import FakeReplication, host_replica
@@ -104,3 +106,21 @@ def test_history_is_released_when_its_index_exceeds_the_memory_share(
     monkeypatch.setattr(snapshots, "INDEX_MEMORY_FRACTION", 10 * RUN_BYTES / queues.memory.limit_bytes)
     snapshots.Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata()).check(1000.0)
     assert len(state.index) == runs
+
+
+def test_a_transient_log_has_no_object_per_small_entry() -> None:
+    def payload(index: int) -> bytes:
+        return index.to_bytes(2) * (1000 if index % 1000 == 0 else index % 7 + 1)
+
+    log, blocks = TransientLog(), sys.getallocatedblocks()
+    for index in range(0, 20_000, 2):
+        log.append(index, payload(index))
+    assert sys.getallocatedblocks() - blocks < 1000
+    for keep_from in (5, 12_001, 19_000):
+        log.release(keep_from)
+        kept = range(keep_from + keep_from % 2, 20_000, 2)
+        assert all(log.read(index) == payload(index) for index in kept)
+    log.release(20_000)
+    for index in (19_000, 19_998):
+        with pytest.raises(KeyError):
+            log.read(index)
