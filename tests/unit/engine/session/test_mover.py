@@ -9,6 +9,7 @@ import pytest
 
 from brokers.engine.control.history_filter import HistoryFilter
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.engine.core.memory import CachePool
 from brokers.engine.core.queue import entries, retention
 from brokers.engine.core.queue.entries import SettleOutcome, split_messages
 from brokers.engine.core.queue.state import QueueState, Rewritten
@@ -32,7 +33,7 @@ class Replica(QueueReplica):
     """A queue's state and the entries that remain in its log."""
 
     def __init__(self, retained: int = 0, *, restarts: bool = False) -> None:
-        super().__init__(5, QueueState(), lambda: 0)
+        super().__init__(5, QueueState(), lambda: 0, CachePool(1 << 20))
         self.log: dict[int, bytes] = {}
         self.time = 0.0
         self._retained = retained
