@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from array import array
+from bisect import bisect_left
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from brokers.engine.control.rows import LeaderChange
+from brokers.engine.core.memory import CachePool
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.queue.entries import (
     JOURNAL,
@@ -36,6 +39,10 @@ from brokers.engine.core.session.recorder import UnjournaledEvents
 MAX_CACHED_ENTRIES = 16
 MAX_CACHED_BYTES = 16 << 20
 """Limit of each queue's entry cache. A single entry may exceed it."""
+ENTRY_POOL_BYTES = 64 << 20
+"""Full size of the entry caches and the decoded journals of all queues together."""
+MAX_PACKED_BYTES = 512
+"""The largest object that CPython allocates in its own arenas."""
 SEARCH_BATCH_ENTRIES = 1000
 """Number of entries that one ``search`` call covers if the queue has no log."""
 RELOCATE_ABOVE_BYTES = 32 << 20
@@ -72,7 +79,7 @@ class MessageCounts:
 class QueueReplica:
     """A queue's replica on this node. ``clock()`` returns the time by which messages age (see ``clocks``)."""
 
-    def __init__(self, group: int, state: QueueState, clock: Callable[[], int]) -> None:
+    def __init__(self, group: int, state: QueueState, clock: Callable[[], int], pool: CachePool) -> None:
         self.group = group
         self.state = state
         self.clock = clock
@@ -97,9 +104,10 @@ class QueueReplica:
         """The log index up to which the archiver has read."""
         self._cache: OrderedDict[int, EntryMessages] = OrderedDict()
         self._cached_bytes = 0
+        self.pool = pool
 
     def retire(self) -> None:
-        """Discard the leader.
+        """Discard the leader and the cached entries.
 
         The leader and its components form reference cycles. Breaking them here spares the garbage collector a
         long pause to free all leaders that were discarded since its last run.
@@ -107,6 +115,12 @@ class QueueReplica:
         if self.leader is not None:
             self.leader.dispatcher.check_expiry = None
             self.leader = None
+        self._clear_cache()
+        self.pool.release(self._clear_cache)
+
+    def _clear_cache(self) -> None:
+        self._cache.clear()
+        self._cached_bytes = 0
 
     def propose(self, payload: bytes) -> int | None:
         """Append to the queue's log. Return the entry's index, or None if this node cannot propose."""
@@ -157,9 +171,10 @@ class QueueReplica:
     def _cache_entry(self, index: int, messages: EntryMessages) -> None:
         cache = self._cache
         cache[index] = messages
-        self._cached_bytes += len(messages.payload)
+        self._cached_bytes += messages.memory_bytes()
         while len(cache) > MAX_CACHED_ENTRIES or (self._cached_bytes > MAX_CACHED_BYTES and len(cache) > 1):
-            self._cached_bytes -= len(cache.popitem(last=False)[1].payload)
+            self._cached_bytes -= cache.popitem(last=False)[1].memory_bytes()
+        self.pool.account(self._clear_cache, self._cached_bytes)
 
     def _load(self, index: int) -> bytes:
         raise NotImplementedError
@@ -217,8 +232,9 @@ class DurableReplica(QueueReplica):
         clock: Callable[[], int],
         log: SearchableLog,
         consensus: Consensus,
+        pool: CachePool,
     ) -> None:
-        super().__init__(group, state, clock)
+        super().__init__(group, state, clock, pool)
         self._log = log
         self._consensus = consensus
         self.unjournaled = UnjournaledEvents()
@@ -272,8 +288,6 @@ class DurableReplica(QueueReplica):
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the state with a snapshot from disk or from the group's leader."""
         self.retire()
-        self._cache.clear()
-        self._cached_bytes = 0
         self.is_applying = True
         self.state = QueueState.load(snapshot.state)
         self.state.applied = self.snapshot_index = snapshot.index
@@ -300,15 +314,64 @@ class Consensus(Protocol):
         """Return the (index, term) of the new entry, or None if this node cannot propose."""
 
 
+class TransientLog:
+    """The payloads of a transient queue, by log index.
+
+    Small payloads are packed into one buffer. As separate objects they would fill CPython's arenas, and any
+    surviving object keeps its whole arena resident. The memory alarm would then outlast the messages.
+    """
+
+    def __init__(self) -> None:
+        self._large: OrderedDict[int, bytes] = OrderedDict()
+        self._indexes = array("q")
+        self._offsets = array("q", [0])
+        """The start of each small payload, and the end of the last, counted from the first one ever added."""
+        self._data = bytearray()
+
+    def append(self, index: int, payload: bytes) -> None:
+        if len(payload) > MAX_PACKED_BYTES:
+            self._large[index] = payload
+        else:
+            self._indexes.append(index)
+            self._offsets.append(self._offsets[-1] + len(payload))
+            self._data += payload
+
+    def read(self, index: int) -> bytes:
+        """Return a payload. Raise ``KeyError`` if there is none at ``index``."""
+        slot, offsets = bisect_left(self._indexes, index), self._offsets
+        if slot == len(self._indexes) or self._indexes[slot] != index:
+            return self._large[index]
+        return bytes(self._data[offsets[slot] - offsets[0] : offsets[slot + 1] - offsets[0]])
+
+    def release(self, keep_from: int) -> None:
+        """Drop the payloads below ``keep_from``. Small ones go in bulk, to amortize the copy."""
+        large = self._large
+        while large and next(iter(large)) < keep_from:
+            large.popitem(last=False)
+        if not large:
+            large.clear()  # Deleting the items does not free the hash table.
+        count = bisect_left(self._indexes, keep_from)
+        if count and 2 * count >= len(self._indexes):
+            del self._data[: self._offsets[count] - self._offsets[0]]
+            del self._indexes[:count], self._offsets[:count]
+
+
 class TransientReplica(QueueReplica):
     """A queue that exists only in this node's memory. Its entries commit without replication."""
 
-    def __init__(self, group: int, arguments: Arguments, clock: Callable[[], int]) -> None:
-        super().__init__(group, QueueState.from_arguments(arguments), clock)
-        self._payloads: dict[int, bytes] = {}
+    def __init__(
+        self,
+        group: int,
+        arguments: Arguments,
+        clock: Callable[[], int],
+        pool: CachePool,
+        relocate_above_bytes: int,
+    ) -> None:
+        super().__init__(group, QueueState.from_arguments(arguments), clock, pool)
+        self._payloads = TransientLog()
         self._proposed: deque[tuple[int, bytes]] = deque()
         self._last_index = 0
-        self._next_relocation_at = RELOCATE_ABOVE_BYTES
+        self._relocate_above_bytes = self._next_relocation_at = relocate_above_bytes
         """The total of published bytes at which to check for old messages again."""
         self.state.open_term(0)
 
@@ -318,7 +381,7 @@ class TransientReplica(QueueReplica):
         return self._last_index
 
     def _load(self, index: int) -> bytes:
-        return self._payloads[index]
+        return self._payloads.read(index)
 
     def commit(self) -> bool:
         """Apply the proposed entries. Return whether there were any."""
@@ -327,16 +390,13 @@ class TransientReplica(QueueReplica):
         while self._proposed:
             index, payload = self._proposed.popleft()
             if payload[0] in (*PUBLISH_KINDS, MOVE):
-                self._payloads[index] = payload
+                self._payloads.append(index, payload)
             self.apply(index, payload)
         if self.holds:
             self.state.retain_from = self.held_from(time.monotonic())
-        floor = self.state.keep_from()
-        payloads = self._payloads
-        while payloads and (oldest := next(iter(payloads))) < floor:
-            del payloads[oldest]
+        self._payloads.release(self.state.keep_from())
         total = self.state.marks.total
         if total >= self._next_relocation_at and self.leader is not None:
-            self._next_relocation_at = total + RELOCATE_ABOVE_BYTES
-            self.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES)
+            self._next_relocation_at = total + self._relocate_above_bytes
+            self.leader.compactor.maybe_start(self._relocate_above_bytes)
         return True
