@@ -147,6 +147,7 @@ soak-consensus: $(VENV)/.dev-installed soak-seed
 
 soak-simulations: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.sim.system --seed $(SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.archive --seed $(SEED) --seeds $(SEEDS)
 
 soak-histories: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.sim.system --workload gates --seed $(SEED) --seeds $(SEEDS)

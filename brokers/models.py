@@ -134,10 +134,10 @@ class Cluster(models.Model):
     def complete_backups(self) -> models.QuerySet[Backup]:
         """Return the finished backups that protect data.
 
-        Partial ones, the demo's, and the by-products of restoring a queue must not silence the backup alerts.
+        Partial or damaged ones, the demo's, and the by-products of restoring a queue must not silence the alerts.
         """
         return (
-            self.backups.filter(completed__isnull=False, partial=False)
+            self.backups.filter(completed__isnull=False, partial=False, problem="", damage="")
             .exclude(name__in=Demo.objects.values("backup_name"))
             .exclude(operation__kind="restore-queue")
         )
@@ -382,6 +382,7 @@ class Backup(models.Model):
         null=True, help_text="When the backup was last verified by a test restore."
     )
     problem = TranslatableTextField(blank=True, help_text="The error from the last verification.")
+    damage = TranslatableTextField(blank=True, help_text="The file that the last check of the store missed.")
 
     class Meta:
         ordering = ("-created", "-pk")
@@ -455,6 +456,10 @@ class Archive(models.Model):
     round = models.PositiveBigIntegerField(default=0, help_text="Number of the last round written.")
     queues = models.PositiveIntegerField(default=0)
     behind = models.PositiveIntegerField(default=0, help_text="Number of queues whose archive is lagging.")
+    timeline = models.PositiveIntegerField(default=1, help_text="Number of the current timeline.")
+    gaps = EscapedJSONField(
+        default=list, help_text="Uncovered time ranges. See backups.archive.coverage.Gap."
+    )
     written = models.PositiveBigIntegerField(default=0, help_text="Total bytes written.")
     problem = TranslatableTextField(blank=True, help_text="The error that is stalling the archive.")
     lease = models.CharField(
@@ -495,7 +500,9 @@ class DeletedQueue(models.Model):
 
     class Meta:
         ordering = ("-deleted", "-pk")
-        constraints = (models.UniqueConstraint(fields=("archive", "group"), name="one_deletion_a_group"),)
+        constraints = (
+            models.UniqueConstraint(fields=("archive", "group", "last_archived"), name="one_row_a_deletion"),
+        )
 
     def __str__(self) -> str:
         return f"{self.name} in {self.vhost}"

@@ -11,6 +11,7 @@ from brokers.engine.core.messages.blocks import (
     MessageBlock,
     decode_entries,
     encode_entry,
+    extend_checksum,
     find_complete_entries,
 )
 from brokers.engine.core.queue.entries import MOVE, PUBLISH_KINDS, EntryMessages, split_messages
@@ -32,6 +33,7 @@ __all__ = [
     "decode_entries",
     "encode_entry",
     "export_pause",
+    "extend_checksum",
     "find_complete_entries",
 ]
 

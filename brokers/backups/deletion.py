@@ -8,6 +8,7 @@ from typing import Final
 
 from brokers.adapters.errors import ClusterError
 from brokers.backups.errors import BackupError
+from brokers.backups.integrity import check_backups, verify_newest
 from brokers.backups.store import Store
 from brokers.models import Backup, BackupSchedule, Operation
 from brokers.utils.translatable import gettext as _
@@ -20,10 +21,12 @@ READING_OPERATION_TYPES: Final = ("restore", "restore-queue", "verify")
 
 def prune(schedule: BackupSchedule) -> None:
     """Delete expired scheduled backups and the remains of failed or canceled ones."""
-    completed = list(schedule.cluster.backups.filter(completed__isnull=False, scheduled=True))
-    to_delete: list[Backup] = expired(
-        completed, schedule.keep_last, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly
-    )
+    completed = schedule.cluster.backups.filter(completed__isnull=False, scheduled=True)
+    limits = schedule.keep_last, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly
+    to_delete = expired(completed.all(), *limits)
+    if to_delete:
+        # Only a backup that is known to be intact may displace another one.
+        to_delete = expired(completed.all(), *limits) if verify_newest(schedule.cluster) else []
     aborted_states = (Operation.State.FAILED, Operation.State.CANCELLED)
     to_delete += schedule.cluster.backups.filter(completed__isnull=True, operation__state__in=aborted_states)
     for backup in to_delete:
@@ -38,11 +41,11 @@ def prune(schedule: BackupSchedule) -> None:
 def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, monthly: int) -> list[Backup]:
     """Return the finished ``backups`` that may be deleted, newest first.
 
-    The retention rules are applied to all backups, and again to the complete ones alone. A partial backup
-    therefore never displaces a complete one.
+    The retention rules are applied to all backups, and again to the complete ones alone. A partial or damaged
+    backup therefore never displaces a complete one.
     """
     newest_first = sorted(backups, key=lambda backup: backup.created, reverse=True)
-    complete = [backup for backup in newest_first if not backup.partial]
+    complete = [backup for backup in newest_first if not (backup.partial or backup.problem or backup.damage)]
     limits = (last, daily, weekly, monthly)
     retained = {id(backup) for group in (newest_first, complete) for backup in _retained(group, *limits)}
     return [backup for backup in newest_first if id(backup) not in retained]
@@ -75,10 +78,12 @@ def delete(backup: Backup, *, force: bool = False) -> None:
             _("Backup %(name)s is in use by operation %(number)s. Wait for it to finish, or cancel it.")
             % {"name": backup.name, "number": operation_id}
         )
+    check_backups(backup.cluster)
+    backup.refresh_from_db()
     if (
         not force
         and backup.verified is not None
-        and not backup.partial
+        and not (backup.partial or backup.damage)
         and not _has_other_verified_backup(backup)
     ):
         raise BackupError(

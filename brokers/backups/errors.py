@@ -9,5 +9,9 @@ class BackupError(ClusterError):
     """A backup cannot be written, read or validated. The message is shown to the operator."""
 
 
-class StoreUnavailable(BackupError, ClusterUnavailable):
+class StoreFailed(BackupError):
+    """The store reported an error, so the state of the file is unknown."""
+
+
+class StoreUnavailable(StoreFailed, ClusterUnavailable):
     """The backup store is unreachable. Like an unavailable cluster, this can be retried."""

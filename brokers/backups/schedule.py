@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from datetime import datetime, timedelta
+from typing import Final
 
 from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
 from brokers.backups.deletion import prune
+from brokers.backups.integrity import check_backups
 from brokers.backups.operations.backup import BackUp
 from brokers.backups.selection import Selection
 from brokers.models import BackupSchedule, Cluster, Operation
@@ -16,14 +19,19 @@ from brokers.operations import runner, worker
 
 logger = logging.getLogger(__name__)
 
+CHECK_INTERVAL_MINUTES: Final = 5
+
 
 def tick(now: datetime | None = None) -> None:
-    """Start due backups and prune expired ones for all schedules. Called every minute."""
+    """Start due backups, prune expired ones, and check the stored files. Called every minute."""
     now = now or timezone.now()
     for backup_schedule in BackupSchedule.objects.filter(enabled=True).select_related("cluster"):
         if backup_schedule.due <= now:
             _start_due_backup(backup_schedule, now)
         prune(backup_schedule)
+    if now.minute % CHECK_INTERVAL_MINUTES == 0:
+        for cluster in Cluster.objects.all():
+            check_backups(cluster)
 
 
 def start(
@@ -34,12 +42,13 @@ def start(
     scheduled: bool = False,
     reason: str = "",
     dispatch: bool = True,
+    accept_risks: Sequence[str] = (),
 ) -> Operation:
     """Plan and confirm a backup and, if ``dispatch`` is set, pass it to a worker.
 
     Raises ClusterError if the backup cannot be planned.
     """
-    params = {"queues": queues, "scheduled": scheduled}
+    params = {"queues": queues, "scheduled": scheduled, "accept_risks": accept_risks}
     operation = runner.plan_and_confirm(BackUp(), cluster, params, created_by=user, reason=reason)
     if dispatch:
         worker.start(operation)

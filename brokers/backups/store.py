@@ -5,6 +5,7 @@ File names are generated here and never taken from a backup, so no path can esca
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from pathlib import Path
@@ -14,7 +15,7 @@ import fsspec
 from django.conf import settings
 
 from brokers.backups import remote
-from brokers.backups.errors import BackupError, StoreUnavailable
+from brokers.backups.errors import BackupError, StoreFailed, StoreUnavailable
 from brokers.backups.remote import RemoteFileSystem
 from brokers.utils.translatable import gettext as _
 
@@ -61,17 +62,21 @@ class Store:
                 self._files.pipe_file(path, data)
                 return
             target = Path(path)
-            target.parent.mkdir(parents=True, exist_ok=True)
+            self._create_folders(name, file)
             partial = target.with_name(target.name + ".part")
             with open(partial, "wb", opener=_open_private) as stream:
                 stream.write(data)
                 stream.flush()
                 os.fsync(stream.fileno())
             partial.replace(target)
+            _sync_folder(target.parent)
         except OSError as error:
             raise storage_error(
                 _("cannot write %(file)s of backup %(name)s") % {"file": file, "name": name}, error
             ) from error
+
+    def _create_folders(self, name: str, file: str) -> None:
+        Path(self._path(name, file)).parent.mkdir(parents=True, exist_ok=True)
 
     def read(self, name: str, file: str, max_bytes: int) -> bytes:
         """Read a backup file. Raises BackupError if it is larger than ``max_bytes``."""
@@ -149,8 +154,19 @@ class Store:
 
 def storage_error(message: str, error: OSError) -> BackupError:
     """Wrap a storage error. Connection errors and timeouts become a retryable StoreUnavailable."""
-    error_class = StoreUnavailable if isinstance(error, (ConnectionError, TimeoutError)) else BackupError
+    error_class = StoreUnavailable if isinstance(error, (ConnectionError, TimeoutError)) else StoreFailed
     return error_class(f"{message}: {error}")
+
+
+def _sync_folder(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some network file systems cannot sync a folder
+            raise
+    finally:
+        os.close(descriptor)
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -204,6 +204,16 @@ def plan_and_run(kind: OperationType[P], cluster: Cluster, params: P) -> Operati
     return operation
 
 
+def add_risk_option(parser: ArgumentParser, help_text: str) -> None:
+    parser.add_argument("--accept-risk", action="append", default=[], choices=["loss"], help=help_text)
+
+
+def print_notices(command: BaseCommand, operation: Operation) -> None:
+    """Print the accepted risks and the warnings of a plan that the user has not seen."""
+    for text in (*(risk["text"] for risk in operation.plan["risks"]), *operation.plan["warnings"]):
+        command.stderr.write(f"Warning: {text}")
+
+
 def parse_time(text: str) -> float:
     """Convert an ISO 8601 time to a Unix timestamp. A time without an offset is in UTC."""
     try:

@@ -284,6 +284,14 @@ groups:
         annotations:
           summary: "No backup of {{ $labels.cluster }} has been verified for {{ $value | humanizeDuration }}."
           runbook_url: https://mq.example.org/runbooks/backup-unproven/
+      - alert: MqconsoleBackupDamaged
+        expr: mqconsole_backups_damaged > 0
+        labels:
+          severity: warning
+          rule: backup-damaged
+        annotations:
+          summary: "A backup or the archive of {{ $labels.cluster }} has missing or corrupt files."
+          runbook_url: https://mq.example.org/runbooks/backup-damaged/
       - alert: MqconsoleArchiveBehind
         expr: mqconsole_archive_lag_seconds > 60
         labels:

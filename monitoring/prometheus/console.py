@@ -30,6 +30,7 @@ _COLLECTED_METRICS: Final = {
             "Time since a backup was last verified by restoring it",
             1,
         ),
+        ("backups_damaged", "backups_damaged", "Backups and archives with missing or corrupt files", 1),
         ("archive_lag", "archive_lag_seconds", "Lag of the continuous archive", 1),
     ),
     "node": (

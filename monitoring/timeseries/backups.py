@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from brokers.models import Cluster
+
+DAMAGE_REPORT_S: Final = 86_400
+"""An archive counts as damaged for this long after the end of a gap that damage has caused."""
 
 
 def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
-    """Return the known backup metrics in seconds: age, time overdue, time since verification and archive lag."""
+    """Return the known backup metrics (in seconds, except for the number of damaged backups and archives)."""
     metrics = {}
     completed = cluster.complete_backups()
     if (newest := completed.order_by("-completed").first()) is not None and newest.completed is not None:
@@ -33,4 +38,10 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
     archive = cluster.archives.filter(enabled=True).first()
     if archive is not None:
         metrics["archive_lag"] = now - max(archive.complete or archive.since, archive.since).timestamp()
+    if archive is not None or cluster.backups.exists():
+        ends = [gap["end"] or now for gap in (archive.gaps if archive else ()) if gap["reason"] == "damage"]
+        is_archive_damaged = any(end > now - DAMAGE_REPORT_S for end in ends)
+        metrics["backups_damaged"] = (
+            cluster.backups.exclude(damage="", problem="").count() + is_archive_damaged
+        )
     return {name: max(0.0, value) for name, value in metrics.items()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from datetime import datetime
 from typing import Any, Final
 
 from ninja import Query, Router
@@ -96,6 +97,29 @@ class NodeDetail(ResponseSchema):
 
 class NodeList(ResponseSchema):
     nodes: list[NodeDetail]
+
+
+class GapDetail(ResponseSchema):
+    """A time range that an archive does not cover. Both ends are Unix times, and are not part of it."""
+
+    start: float
+    end: float | None = Field(description="Null if the gap has not ended.")
+    reason: str = Field(description="`lag`, `outage`, `restart`, `timeline` or `damage`.")
+    queue: list[str] = Field(description="Virtual host and name of the affected queue. Empty for all queues.")
+
+
+class ArchiveDetail(ResponseSchema):
+    name: str
+    enabled: bool
+    earliest: datetime | None = Field(description="The earliest restorable time.")
+    complete: datetime | None = Field(description="The latest time to which all queues can be restored.")
+    timeline: int
+    gaps: list[GapDetail]
+    problem: str
+
+
+class ArchiveList(ResponseSchema):
+    archives: list[ArchiveDetail]
 
 
 class ReplicaDetail(ResponseSchema):
@@ -230,6 +254,14 @@ def list_nodes(request: ApiRequest, cluster: str) -> NodeList:
     """List the nodes of a cluster."""
     nodes = request.auth.cluster.adapter().snapshot().nodes
     return NodeList(nodes=[NodeDetail.model_validate(node) for node in nodes])
+
+
+@router.get("/clusters/{slug:cluster}/archives", auth=READ_CLUSTER, response=ArchiveList)
+def list_archives(request: ApiRequest, cluster: str) -> ArchiveList:
+    """List the continuous archives of a cluster, newest first, with the time ranges that they cover."""
+    return ArchiveList(
+        archives=[ArchiveDetail.model_validate(row) for row in request.auth.cluster.archives.all()]
+    )
 
 
 @router.get("/clusters/{slug:cluster}/queues", auth=READ_QUEUES, response=QueueList)

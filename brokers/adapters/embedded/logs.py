@@ -12,6 +12,7 @@ from brokers.adapters.embedded.content import CALL_TIMEOUT_S, READ_TIMEOUT_S
 from brokers.adapters.interfaces.logs import (
     LogChunk,
     LoggedQueue,
+    LogHead,
     LogHeads,
     Logs,
     QueueSnapshot,
@@ -31,11 +32,11 @@ class EmbeddedLogs(ControlCalls, Logs):
     def heads(self, node: str, read: Mapping[int, int]) -> LogHeads:
         flat = [number for item in read.items() for number in item]
         response = self._call("archive_heads", {"read": flat}, timeout=HEADS_TIMEOUT_S, node=node)
-        heads = {group: (term, index) for group, term, index in response["heads"]}
-        return LogHeads(response["node"], response["boot"], response["topology"], heads)
+        heads = {group: LogHead(node, *head) for group, *head in response["heads"]}
+        return LogHeads(node, response["boot"], heads, dict(response["terms"]))
 
-    def topology_snapshot(self) -> TopologySnapshot:
-        response = self._call("archive_topology", {}, timeout=CALL_TIMEOUT_S)
+    def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
+        response = self._call("archive_topology", {}, timeout=CALL_TIMEOUT_S, node=node)
         queues = [LoggedQueue(*row) for row in response["queues"]]
         return TopologySnapshot(
             response["cluster"], response["index"], response["definitions"], response["nodes"], queues

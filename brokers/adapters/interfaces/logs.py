@@ -5,22 +5,35 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
+
+METADATA_GROUP: Final = 0
+"""The Raft group of the definitions."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogHead:
+    """The last applied entry of a Raft group on its leader ``node``. ``checksum`` covers the log up to it."""
+
+    node: str
+    term: int
+    index: int
+    checksum: int
 
 
 @dataclass(frozen=True, slots=True)
 class LogHeads:
-    """The latest applied Raft entry of each queue that one node leads: ``heads`` maps group IDs to (term, index).
+    """The ``heads`` of the groups that one node leads, and the ``terms`` of all its replicas, by group ID.
 
-    ``boot`` changes when the node restarts, and ``topology`` when any definition changes.
+    ``boot`` changes when the node restarts.
     """
 
     node: str
     boot: str
-    topology: int
-    heads: Mapping[int, tuple[int, int]]
+    heads: Mapping[int, LogHead]
+    terms: Mapping[int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,15 +101,15 @@ class Logs(ABC):
 
     @abstractmethod
     def heads(self, node: str, read: Mapping[int, int]) -> LogHeads:
-        """Return the term and the last applied Raft index of each queue that ``node`` leads.
+        """Return the last applied entry of each Raft group that ``node`` leads.
 
         ``read`` maps each Raft group ID to the last archived index. The node retains later entries for a few
         minutes.
         """
 
     @abstractmethod
-    def topology_snapshot(self) -> TopologySnapshot:
-        """Return the cluster's definitions (queues, exchanges, users, ...) and the queues that have a Raft log."""
+    def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
+        """Return the definitions and the queues that have a Raft log, as ``node`` or any node knows them."""
 
     @abstractmethod
     def read(self, node: str, group: int, first: int, last: int, skip: int, max_bytes: int) -> LogChunk:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 
@@ -27,11 +27,16 @@ from brokers.backups.parts import decode_blocks, get_file, put_blocks, put_file,
 
 @dataclass(slots=True)
 class BaseSnapshotJob:
-    """A base snapshot in progress. ``index`` is set once it starts, ``base`` once it completes."""
+    """A base snapshot in progress. ``index`` and ``checksum`` are set once it starts, ``base`` once it completes.
+
+    ``boots`` has the boot IDs of the nodes when it was scheduled.
+    """
 
     queue: LoggedQueue
     segment: int
     archived_index: int
+    boots: Mapping[str, str]
+    checksum: int = 0
     folder: str = ""
     index: int | None = None
     base: BaseSnapshot | None = None
@@ -61,13 +66,15 @@ class BaseSnapshotWriter:
         self._archive = archive
         self._pool = ThreadPoolExecutor(1, "bases")
 
-    def start(self, queue: LoggedQueue, segment: int, archived_index: int) -> BaseSnapshotJob:
+    def start(
+        self, queue: LoggedQueue, segment: int, archived_index: int, boots: Mapping[str, str]
+    ) -> BaseSnapshotJob:
         """Schedule a base snapshot of ``queue``. ``segment`` is the number of the current manifest file.
 
         The queue's log is archived up to ``archived_index``; later entries are in this segment or a later
         one.
         """
-        job = BaseSnapshotJob(queue, segment, archived_index)
+        job = BaseSnapshotJob(queue, segment, archived_index, boots)
         job.task = self._pool.submit(self._run, job)
         return job
 
@@ -76,7 +83,9 @@ class BaseSnapshotWriter:
         self._pool.shutdown(wait=True, cancel_futures=True)
 
     def _run(self, job: BaseSnapshotJob) -> None:
-        for node in job.queue.nodes:
+        # Start with a random replica, because one with a damaged message would fail every time.
+        nodes, offset = job.queue.nodes, secrets.randbits(16) % len(job.queue.nodes)
+        for node in (*nodes[offset:], *nodes[:offset]):
             try:
                 self._write_snapshot(job, node)
             except ClusterError as error:
@@ -93,8 +102,8 @@ class BaseSnapshotWriter:
         job.error = None
         # Never reuse a folder: an earlier round may refer to its files.
         folder = job.folder = f"bases/{queue.group}-{snapshot.index}-{secrets.token_hex(4)}"
-        job.index = snapshot.index
         state = QueueState.load(snapshot.state)
+        job.checksum, job.index = state.checksum, snapshot.index
         files, size = [], 0
         for number, part_blocks in enumerate(split_into_parts(self._blocks(job, node, state)), 1):
             path = f"{folder}/{number:06}.mqb.zst"
@@ -146,6 +155,11 @@ class BaseSnapshotReader:
             self._parts = [File(**part) for part in listing["parts"]]
         except (ValueError, KeyError, TypeError) as error:
             raise BackupError(f"cannot parse {base.listing.path} of archive {archive}: {error}") from error
+
+    @property
+    def files(self) -> list[File]:
+        """The files that the snapshot's listing names."""
+        return [self._state, *self._parts]
 
     def state(self) -> QueueState:
         """Return the queue state at the snapshot's index."""

@@ -29,18 +29,20 @@ class RoundFile:
     keys: Keys
     data: bytearray
     frames: list[Frame]
+    raw_bytes: int = 0
 
     @classmethod
     def empty(cls, archive: str, keys: Keys) -> RoundFile:
         return cls(archive, keys, bytearray(), [])
 
-    def add(self, group: int, first: int, last: int, raw: bytes) -> None:
+    def add(self, group: int, first: int, last: int, raw: bytes, checksum: int) -> None:
         """Compress, encrypt and append the log entries ``first`` to ``last`` of a Raft group as one frame."""
         packed = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL).compress(raw)
         packed = self.keys.encrypt(packed, _associated_data(self.archive, group, first, last))
         digest = hashlib.sha256(packed).hexdigest()
-        self.frames.append(Frame(group, first, last, len(self.data), len(packed), len(raw), digest))
+        self.frames.append(Frame(group, first, last, len(self.data), len(packed), len(raw), digest, checksum))
         self.data += packed
+        self.raw_bytes += len(raw)
 
 
 def chunk_path(number: int, last: int | None = None) -> str:
@@ -88,9 +90,11 @@ def merge_chunks(store: ArchiveStore, archive: str, rounds: tuple[Round, ...]) -
     moved: dict[int, Round] = {}
     for round_ in with_chunk:
         chunk_size = sum(frame.size for frame in round_.frames)
-        frames = tuple(replace(frame, offset=frame.offset + len(data)) for frame in round_.frames)
+        # The offset is not 0 if an archiver was killed after it had merged this round.
+        offset = round_.frames[0].offset
+        frames = tuple(replace(frame, offset=frame.offset - offset + len(data)) for frame in round_.frames)
         moved[round_.number] = replace(round_, chunk=path, frames=frames)
-        data += store.read_range(archive, round_.chunk, 0, chunk_size)
+        data += store.read_range(archive, round_.chunk, offset, chunk_size)
     store.write(archive, path, bytes(data))
     return tuple(moved.get(round_.number, round_) for round_ in rounds)
 

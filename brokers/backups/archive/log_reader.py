@@ -8,7 +8,7 @@ from typing import Final
 
 from brokers.adapters.entries import find_complete_entries
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound
-from brokers.adapters.interfaces.logs import LogHeads, Logs
+from brokers.adapters.interfaces.logs import METADATA_GROUP, LogHead, LogHeads, Logs, TopologySnapshot
 
 MAX_READ_BYTES: Final = 4 << 20
 TARGET_FRAME_BYTES: Final = 4 << 20
@@ -26,15 +26,16 @@ class LogReader:
         self._logs = logs
         self._reported: dict[str, tuple[str, dict[int, int]]] = {}
         """Per node: its boot ID and the read index last reported to it for each group."""
+        self.boots: Mapping[str, str] = {}
+        """The boot IDs of the nodes that responded to the last poll."""
 
-    def heads(
-        self, nodes: Sequence[str], read_indexes: Mapping[int, int]
-    ) -> tuple[int, dict[int, tuple[str, int]]]:
-        """Return the topology index and a map of group -> (leader, last applied index).
+    def heads(self, topology: TopologySnapshot, read_indexes: Mapping[int, int]) -> dict[int, LogHead]:
+        """Return the head of each group that has a leader. It includes all entries committed before this call.
 
         ``read_indexes`` maps each group to the last index read; all nodes retain the later entries. Nodes
         that do not respond are skipped. Raises ClusterUnavailable if none responds.
         """
+        nodes = topology.nodes
         responses: list[LogHeads] = []
         last_error: ClusterError = ClusterUnavailable("the cluster has no nodes")
         with ThreadPoolExecutor(max(1, len(nodes))) as pool:
@@ -45,14 +46,16 @@ class LogReader:
                     last_error = error
         if nodes and not responses:
             raise last_error
-        leaders: dict[int, tuple[int, str, int]] = {}
-        for response in responses:
-            for group, (term, index) in response.heads.items():
-                # A leader that was deposed while paused may still claim leadership; the highest term wins.
-                if group not in leaders or leaders[group][0] < term:
-                    leaders[group] = (term, response.node, index)
-        topology = max((response.topology for response in responses), default=0)
-        return topology, {group: (node, index) for group, (_, node, index) in leaders.items()}
+        self.boots = {response.node: response.boot for response in responses}
+        members = {METADATA_GROUP: nodes} | {queue.group: queue.nodes for queue in topology.queues}
+        heads: dict[int, LogHead] = {}
+        for group, head in (item for response in responses for item in response.heads.items()):
+            # A deposed leader may still claim leadership. As in Raft's ReadIndex, a majority must be in its term.
+            replicas = members.get(group, ())
+            votes = sum(other.node in replicas and other.terms.get(group) == head.term for other in responses)
+            if 2 * votes > len(replicas):
+                heads[group] = head
+        return heads
 
     def _fetch_heads(self, node: str, read_indexes: Mapping[int, int]) -> LogHeads:
         boot, reported = self._reported.get(node, ("", {}))

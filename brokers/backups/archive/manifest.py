@@ -8,21 +8,21 @@ last round; together with the hash chain it reveals any deleted, modified or ins
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 import zstandard
 
-from brokers.backups.archive.store import HEAD_FILE, ArchiveStore
+from brokers.backups.archive.coverage import Gap, latest_covered
+from brokers.backups.archive.store import HEAD_FILE, IDENTITY_FILE, ArchiveStore
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import File
 from brokers.backups.parts import decompress
 from brokers.backups.signing import canonical_json, sign_document, verify_document
 
-FORMAT_VERSION: Final = 2
-"""Format 1 did not support delayed exchanges."""
+FORMAT_VERSION: Final = 3
 PAYLOAD_KEY: Final = "content"
 MAX_FILE_BYTES: Final = 256 << 20
 INITIAL_CHAIN_HASH: Final = "0" * 64
@@ -34,6 +34,7 @@ class Frame:
     """A compressed batch of a Raft group's log entries, ``first`` to ``last``, and its place in a chunk file.
 
     ``size`` is the stored size, ``raw`` the uncompressed size, and ``sha256`` the digest of the stored bytes.
+    ``checksum`` identifies the group's log up to ``last``.
     """
 
     group: int
@@ -43,6 +44,7 @@ class Frame:
     size: int
     raw: int
     sha256: str
+    checksum: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ class BaseSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class TrackStart:
-    """Marks that a queue's log is archived from the entry after ``end``.
+    """Marks that a queue's log is archived from the entry after ``end``, up to which it has ``checksum``.
 
     If ``delayed`` is set, the log holds the pending messages of the delayed exchange ``name``.
     """
@@ -76,6 +78,7 @@ class TrackStart:
     name: str
     arguments: Mapping[str, Any]
     end: int
+    checksum: int
     delayed: bool = False
 
 
@@ -86,7 +89,8 @@ class Round:
     Every message confirmed before ``moment`` (seconds since the epoch) is included. ``settled`` maps a group
     to the index up to which all entries apply; after it only publishes apply (see
     ``brokers.backups.consistent_cut``). For groups that are not listed, all entries apply. ``behind`` lists
-    the groups that are not fully archived up to ``moment``. ``begun`` lists the queues whose archiving
+    the groups that are not archived up to ``moment``; their new entries do not apply yet, because they may belong
+    to another history. ``begun`` lists the queues whose archiving
     starts in this round, and ``gone`` the groups that were deleted or must restart from a new base snapshot.
     """
 
@@ -104,11 +108,36 @@ class Round:
     def chain_hash(self, previous_hash: str) -> str:
         """Return the hash of this round and all earlier ones. File locations are excluded: merging changes them."""
         bare = replace(self, chunk="", frames=tuple(replace(frame, offset=0) for frame in self.frames))
-        content = asdict(bare)
-        for begun in content["begun"]:
-            if not begun["delayed"]:
-                del begun["delayed"]  # keeps format 1 hashes valid
-        return hashlib.sha256(previous_hash.encode() + canonical_json(content)).hexdigest()
+        return hashlib.sha256(previous_hash.encode() + canonical_json(asdict(bare))).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveHead:
+    """The end of an archive: round ``round`` of ``segment``. Later rounds up to ``moment`` found no changes.
+
+    ``first`` is the first retained segment. ``earliest`` is the earliest restorable time (None if there is none
+    yet), and ``pivot`` the first segment with restorable times. ``behind`` is the number of queues that lag
+    ``moment``. ``timeline`` counts the histories that the archive has seen.
+    """
+
+    archive: str
+    segment: int
+    round: int
+    chain: str
+    moment: float
+    first: int = 1
+    pivot: int = 1
+    earliest: float | None = None
+    behind: int = 0
+    timeline: int = 1
+    gaps: tuple[Gap, ...] = ()
+    format: int = FORMAT_VERSION
+
+    @property
+    def complete(self) -> float | None:
+        """The latest time to which all queues can be restored."""
+        moment = latest_covered(self.gaps, self.moment)
+        return moment if self.earliest is not None and moment >= self.earliest else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +145,7 @@ class ArchiveSegment:
     """A manifest file that lists consecutive archiving rounds.
 
     ``carry`` is the file with the state of all archived queues before the first of these rounds, and ``chain`` is
-    the hash of all earlier rounds.
+    the hash of all earlier rounds. ``head`` is the head after the last of them, and replaces a lost head file.
     """
 
     archive: str
@@ -126,37 +155,19 @@ class ArchiveSegment:
     number: int
     chain: str
     carry: File
+    head: ArchiveHead
     rounds: tuple[Round, ...] = ()
     format: int = FORMAT_VERSION
 
-    @property
-    def final_hash(self) -> str:
-        """The hash that covers all archiving rounds up to the end of this segment."""
-        chain = self.chain
-        for round_ in self.rounds:
-            chain = round_.chain_hash(chain)
-        return chain
+
+def identity(keys: Keys, name: str) -> bytes:
+    """Return the content of the file that marks a folder as the archive ``name``, whose name is unique."""
+    return f"{name} format {FORMAT_VERSION} key {keys.id}\n".encode()
 
 
-@dataclass(frozen=True, slots=True)
-class ArchiveHead:
-    """The end of an archive: round ``round`` of ``segment``, with no changes up to ``moment``.
-
-    ``complete`` is the latest time up to which all queues are archived, and ``behind`` is the number of
-    queues that lag ``moment``. ``first`` is the first retained segment, and ``earliest`` is the earliest
-    restorable time (None if there is none yet).
-    """
-
-    archive: str
-    segment: int
-    round: int
-    chain: str
-    moment: float
-    complete: float | None = None
-    first: int = 1
-    earliest: float | None = None
-    behind: int = 0
-    format: int = FORMAT_VERSION
+def create_archive(store: ArchiveStore, keys: Keys, name: str) -> None:
+    """Create the folder of an archive. The archiver writes only to a store that has it."""
+    store.write(name, IDENTITY_FILE, identity(keys, name))
 
 
 def segment_path(number: int) -> str:
@@ -191,22 +202,22 @@ def write_head(store: ArchiveStore, keys: Keys, head: ArchiveHead) -> None:
 def read_head(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead:
     """Read and verify the head file, which identifies the archive's last round. Raises BackupError."""
     raw = store.read(name, HEAD_FILE, MAX_FILE_BYTES)
-    head = verify_document(
-        raw,
-        keys,
-        lambda content: ArchiveHead(**content),
-        PAYLOAD_KEY,
-        FORMAT_VERSION,
-        f"the head of archive {name}",
-    )
+    head = verify_document(raw, keys, _parse_head, PAYLOAD_KEY, FORMAT_VERSION, f"the head of archive {name}")
     if head.archive != name:
         raise BackupError(f"the head in {name} belongs to archive {head.archive!r:.100}")
     return head
 
 
+def _parse_head(content: Mapping[str, Any]) -> ArchiveHead:
+    if content["format"] < FORMAT_VERSION:
+        raise ValueError(f"format {content['format']} is no longer supported; start a new archive")
+    return ArchiveHead(**{**content, "gaps": tuple(map(Gap.from_json, content["gaps"]))})
+
+
 def _parse_segment(content: Mapping[str, Any]) -> ArchiveSegment:
     rounds = tuple(_parse_round(row) for row in content["rounds"])
-    return ArchiveSegment(**{**content, "carry": File(**content["carry"]), "rounds": rounds})
+    parsed = {"carry": File(**content["carry"]), "head": _parse_head(content["head"]), "rounds": rounds}
+    return ArchiveSegment(**{**content, **parsed})
 
 
 def _parse_round(row: Mapping[str, Any]) -> Round:
@@ -217,15 +228,12 @@ def _parse_round(row: Mapping[str, Any]) -> Round:
             "behind": tuple(row["behind"]),
             "gone": tuple(row["gone"]),
             "begun": tuple(TrackStart(**begun) for begun in row["begun"]),
-            "bases": parse_bases(row["bases"]),
+            "bases": tuple(map(parse_base, row["bases"])),
             "definitions": None if row["definitions"] is None else File(**row["definitions"]),
         }
     )
 
 
-def parse_bases(rows: Sequence[Mapping[str, Any]]) -> tuple[BaseSnapshot, ...]:
-    """Parse base snapshots from their JSON form."""
-    return tuple(
-        BaseSnapshot(**{**row, "listing": None if row["listing"] is None else File(**row["listing"])})
-        for row in rows
-    )
+def parse_base(row: Mapping[str, Any]) -> BaseSnapshot:
+    """Parse a base snapshot from its JSON form."""
+    return BaseSnapshot(**{**row, "listing": None if row["listing"] is None else File(**row["listing"])})

@@ -1,4 +1,4 @@
-"""The state of each queue in an archive: its last archived log index and its base snapshots."""
+"""The state of each queue in an archive: its last archived log index and its base snapshot."""
 
 from __future__ import annotations
 
@@ -7,19 +7,17 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
-from brokers.backups.archive.manifest import BaseSnapshot, Round, TrackStart, parse_bases
+from brokers.backups.archive.manifest import BaseSnapshot, Round, TrackStart, parse_base
 from brokers.backups.manifest import File
-
-MAX_CARRIED_BASES: int = 3
-"""Base snapshots listed per queue. The newest is used unless the queue lagged when it was taken."""
 
 
 @dataclass(slots=True)
 class Track:
-    """One queue's Raft log, archived up to index ``end``.
+    """One queue's Raft log, archived since round ``since`` up to index ``end``, where it has ``checksum``.
 
-    Recovery applies all entries up to index ``cut``, but only publishes after it, so that a message that a
-    consumer moved between two queues is never missing from both.
+    The leader's checksum has confirmed the entries up to index ``verified``, and recovery ignores later ones. It
+    applies all entries up to index ``cut``, but only publishes after it, so that a message that a consumer moved
+    between two queues is never missing from both.
     """
 
     group: int
@@ -27,25 +25,22 @@ class Track:
     name: str
     arguments: Mapping[str, Any]
     end: int
+    checksum: int
+    verified: int
     cut: int
-    bases: list[BaseSnapshot] = field(default_factory=list)
+    since: int
+    base: BaseSnapshot | None = None
     delayed: bool = False
 
     @classmethod
-    def from_start(cls, begun: TrackStart) -> Self:
+    def from_start(cls, begun: TrackStart, round_number: int) -> Self:
         """Create the record of a queue whose archiving has just started."""
-        start = {name: getattr(begun, name) for name in ("group", "vhost", "name", "arguments", "delayed")}
-        return cls(**start, end=begun.end, cut=begun.end)
+        return cls(**asdict(begun), verified=begun.end, cut=begun.end, since=round_number)
 
     @property
     def key(self) -> SourceKey:
         """The key that identifies this queue or delayed exchange in backups."""
         return (self.vhost, self.name, DELAYED) if self.delayed else (self.vhost, self.name)
-
-    def base(self) -> BaseSnapshot | None:
-        """Return the newest base snapshot at or before the log index ``cut``, or None if there is none."""
-        usable = [base for base in self.bases if base.index <= self.cut]
-        return max(usable, key=lambda base: base.index, default=None)
 
 
 @dataclass(slots=True)
@@ -61,7 +56,7 @@ class Tracks:
         for group in round_.gone:
             self.queues.pop(group, None)
         for begun in round_.begun:
-            self.queues[begun.group] = Track.from_start(begun)
+            self.queues[begun.group] = Track.from_start(begun, round_.number)
         for frame in round_.frames:
             track = self.queues[frame.group]
             if frame.first != track.end + 1 or frame.last < frame.first:
@@ -69,12 +64,13 @@ class Tracks:
                     f"round {round_.number} contains entries {frame.first} to {frame.last} of group "
                     f"{frame.group}, which is archived up to {track.end}"
                 )
-            track.end = frame.last
-        for track in self.queues.values():
-            track.cut = max(track.cut, min(round_.settled.get(str(track.group), track.end), track.end))
+            track.end, track.checksum = frame.last, frame.checksum
+        behind = set(round_.behind)
+        for group, track in self.queues.items():
+            if group not in behind:
+                track.verified, track.cut = track.end, round_.settled.get(str(group), track.end)
         for base in round_.bases:
-            if base.group in self.queues:
-                self.queues[base.group].bases = [*self.queues[base.group].bases, base][-MAX_CARRIED_BASES:]
+            self.queues[base.group].base = base
         if round_.definitions is not None:
             self.definitions = round_.definitions
         self.behind = round_.behind
@@ -87,7 +83,7 @@ class Tracks:
     def from_json(cls, data: Mapping[str, Any]) -> Self:
         """Parse the output of ``as_json``. Raises KeyError, TypeError or ValueError if malformed."""
         queues = {
-            int(group): Track(**{**row, "bases": list(parse_bases(row["bases"]))})
+            int(group): Track(**{**row, "base": row["base"] and parse_base(row["base"])})
             for group, row in data["queues"].items()
         }
         definitions = None if data["definitions"] is None else File(**data["definitions"])

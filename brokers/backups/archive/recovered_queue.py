@@ -19,7 +19,7 @@ FrameReader = Callable[[str, Frame], Iterator[Entry]]
 
 
 class FrameList:
-    """The locations of one queue's archived log entry batches (frames), packed into about 80 bytes each."""
+    """The locations of one queue's archived log entry batches (frames), packed into about 100 bytes each."""
 
     def __init__(self, index: int) -> None:
         """Start an empty list whose first expected entry is ``index + 1``."""
@@ -29,11 +29,9 @@ class FrameList:
         self._chunks: list[str] = []
 
     def add(self, chunk: str, frame: Frame) -> None:
-        """Append a batch of log entries unless it is already covered. Raises BackupError if entries are missing."""
-        if frame.last <= self.end:
+        """Append a batch of log entries if it continues the list."""
+        if not frame.first <= self.end + 1 <= frame.last:
             return
-        if frame.first > self.end + 1:
-            raise BackupError(f"entry {self.end + 1} of group {frame.group} is missing from the archive")
         if not self._chunks or self._chunks[-1] != chunk:
             self._chunks.append(chunk)
         location = (
@@ -43,6 +41,7 @@ class FrameList:
             frame.offset,
             frame.size,
             frame.raw,
+            frame.checksum,
             len(self._chunks) - 1,
         )
         self._numbers.extend(location)
@@ -50,13 +49,15 @@ class FrameList:
         self.end = frame.last
 
     def __len__(self) -> int:
-        return len(self._numbers) // 7
+        return len(self._numbers) // 8
 
     def __iter__(self) -> Iterator[tuple[str, Frame]]:
         for position in range(len(self)):
-            group, first, last, offset, size, raw, chunk = self._numbers[7 * position : 7 * position + 7]
+            group, first, last, offset, size, raw, checksum, chunk = self._numbers[
+                8 * position : 8 * position + 8
+            ]
             digest = self._digests[32 * position : 32 * position + 32].hex()
-            yield self._chunks[chunk], Frame(group, first, last, offset, size, raw, digest)
+            yield self._chunks[chunk], Frame(group, first, last, offset, size, raw, digest, checksum)
 
 
 class RecoveredQueue:

@@ -7,15 +7,24 @@ and never cached, so memory use does not grow with the queue length.
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from struct import error as StructError
 
-from brokers.adapters.entries import KIND_DATA, KIND_NOOP, MOVE, PUBLISH_KINDS, Entry, QueueState
+from brokers.adapters.entries import (
+    KIND_DATA,
+    KIND_NOOP,
+    MOVE,
+    PUBLISH_KINDS,
+    Entry,
+    QueueState,
+    extend_checksum,
+)
 from brokers.adapters.interfaces.content import Definitions
 from brokers.backups.archive.base_snapshots import BaseSnapshotReader
 from brokers.backups.archive.chunks import read_frame
+from brokers.backups.archive.coverage import Gap, Key
 from brokers.backups.archive.manifest import (
     ArchiveHead,
     ArchiveSegment,
@@ -29,7 +38,7 @@ from brokers.backups.archive.manifest_writer import apply_round, read_carried_tr
 from brokers.backups.archive.queue_index import Track, Tracks
 from brokers.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.errors import BackupError
+from brokers.backups.errors import BackupError, StoreFailed
 from brokers.backups.keys import Keys
 from brokers.backups.parts import get_file
 from brokers.utils.translatable import gettext as _
@@ -37,10 +46,9 @@ from brokers.utils.translatable import gettext as _
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPoint:
-    """A restorable state in an archive. ``moment`` is the last archived time before the requested time.
+    """The state of an archive at a requested time. ``moment`` is the last round with changes up to that time.
 
-    ``lagging`` queues are not fully archived up to that time. ``missing`` queues cannot be recovered because
-    they had no complete base snapshot.
+    ``gaps`` are the gaps that contain the requested time. For their queues, the state is older or missing.
     """
 
     moment: float
@@ -49,23 +57,26 @@ class RecoveryPoint:
     round: int
     cluster_id: str
     cluster_name: str
+    gaps: Sequence[Gap]
 
     @property
     def queues(self) -> list[Track]:
         """The recoverable queues, sorted by virtual host and name."""
-        recoverable = [track for track in self.tracks.queues.values() if track.base() is not None]
+        recoverable = [track for track in self.tracks.queues.values() if track.base is not None]
         return sorted(recoverable, key=lambda track: track.key)
 
     @property
-    def missing(self) -> list[Track]:
-        """The queues that have no usable base snapshot yet."""
-        return [track for track in self.tracks.queues.values() if track.base() is None]
+    def missing(self) -> list[Key]:
+        """The queues that existed but have no usable base snapshot."""
+        keys = {track.key for track in self.tracks.queues.values()} | {
+            gap.queue for gap in self.gaps if gap.queue
+        }
+        return sorted(keys - {track.key for track in self.queues})
 
-    @property
-    def lagging(self) -> list[Track]:
-        """The queues that are not fully archived up to this point."""
-        behind = set(self.tracks.behind)
-        return [track for track in self.queues if track.group in behind]
+    def gaps_of(self, queues: Iterable[Sequence[str]] | None) -> list[Gap]:
+        """Return the gaps that affect the queues with these keys, or any queue if ``queues`` is None."""
+        keys = None if queues is None else {(), *map(tuple, queues)}
+        return [gap for gap in self.gaps if keys is None or gap.queue in keys]
 
 
 class ArchiveReader:
@@ -76,7 +87,12 @@ class ArchiveReader:
         self.head: ArchiveHead = read_head(store, keys, name)
         self._store = store
         self._keys = keys
-        last = self._read_segment(self.head.segment)
+        self._errors: dict[int, BackupError] = {}
+        last = next(
+            filter(None, map(self._read_segment, range(self.head.segment, self.head.first - 1, -1))), None
+        )
+        if last is None:
+            raise self._errors[self.head.segment]
         if last.encrypted and keys.encrypting is None:
             raise BackupError(
                 _("archive %s is encrypted: set MQ_BACKUP_KEY to the key it was created with") % name
@@ -90,7 +106,7 @@ class ArchiveReader:
         Raises BackupError if the time is outside the archived range or the required data is corrupt.
         """
         head = self.head
-        if head.earliest is None or head.complete is None:
+        if head.earliest is None:
             raise BackupError(
                 _("archive %s is not complete yet: it has no restorable point in time") % self.name
             )
@@ -119,6 +135,7 @@ class ArchiveReader:
             last_round.number,
             segment.cluster_id,
             segment.cluster_name,
+            [gap for gap in head.gaps if gap.overlaps(timestamp, timestamp)],
         )
 
     def definitions(self, point: RecoveryPoint) -> Definitions:
@@ -145,28 +162,27 @@ class ArchiveReader:
         """
         bases = {track.group: _require_base(track) for track in queues}
         frame_lists = {group: FrameList(base.index) for group, base in bases.items()}
-        low = min((base.segment for base in bases.values()), default=point.segment)
-        chain: str | None = None
+        tracks = {track.group: track for track in queues}
+        needed = [track for track in queues if track.verified > bases[track.group].index]
+        low = min((bases[track.group].segment for track in needed), default=point.segment)
         for number in range(max(low, self.head.first), point.segment + 1):
+            # An unreadable segment matters only if it has entries of these queues.
             segment = self._read_segment(number)
-            if chain is not None and segment.chain != chain:
-                raise BackupError(
-                    f"segment {number} of archive {self.name} does not follow the previous segment"
-                )
-            chain = segment.final_hash
-            for round_ in segment.rounds:
-                if round_.number > point.round:
-                    break
+            for round_ in () if segment is None else segment.rounds:
                 for frame in round_.frames:
-                    if frame.group in frame_lists:
+                    track = tracks.get(frame.group)
+                    # Earlier rounds may have entries with the same indexes from another timeline.
+                    if track and track.since <= round_.number <= point.round and frame.last <= track.verified:
                         frame_lists[frame.group].add(round_.chunk, frame)
             yield number
         for track in queues:
-            if frame_lists[track.group].end < track.end:
+            if frame_lists[track.group].end < track.verified:
+                causes = [
+                    f": {error}" for number, error in self._errors.items() if low <= number <= point.segment
+                ]
                 raise BackupError(
                     f"archive {self.name} has no entry {frame_lists[track.group].end + 1} "
-                    f"of queue {track.name!r} of "
-                    f"vhost {track.vhost!r}"
+                    f"of queue {track.name!r} of vhost {track.vhost!r}{''.join(causes[:1])}"
                 )
         return frame_lists
 
@@ -186,6 +202,9 @@ class ArchiveReader:
                 for entry in self.entries(chunk, frame):
                     if entry.index > base.index:
                         _apply_entry(state, entry, track.cut)
+                        state.checksum = extend_checksum(state.checksum, entry)
+                if state.checksum != frame.checksum:
+                    raise ValueError(f"entry {frame.last} belongs to another history than the base snapshot")
                 state.keep_from()
                 yield frame.last
         except (ValueError, StructError) as error:
@@ -198,25 +217,46 @@ class ArchiveReader:
         """Yield one stored batch of log entries. Raises BackupError if they do not match the manifest."""
         yield from read_frame(self._store, self._keys, self.name, chunk, frame, encrypted=self.encrypted)
 
-    def _read_segment(self, number: int) -> ArchiveSegment:
-        return read_segment(self._store, self._keys, self.name, number)
+    def _read_segment(self, number: int) -> ArchiveSegment | None:
+        """Return a segment, or None if it is missing or corrupt. ``_errors`` then has the reason."""
+        try:
+            return read_segment(self._store, self._keys, self.name, number)
+        except StoreFailed:
+            raise
+        except BackupError as error:
+            self._errors[number] = error
+            return None
 
     def _segment_at(self, timestamp: float) -> ArchiveSegment:
-        """Return the last manifest segment that starts at or before ``timestamp``."""
+        """Return the manifest segment that has the last round at or before ``timestamp``."""
         low, high = self.head.first, self.head.segment
-        best = self._read_segment(low)
+        best = None
         while low <= high:
             middle = (low + high) // 2
-            segment = self._read_segment(middle)
-            if segment.rounds and segment.rounds[0].moment <= timestamp:
-                best, low = segment, middle + 1
+            segments = map(self._read_segment, range(middle, high + 1))
+            segment = next((segment for segment in segments if segment and segment.rounds), None)
+            if segment is not None and segment.rounds[0].moment <= timestamp:
+                best, low = segment, segment.number + 1
             else:
                 high = middle - 1
+        if best is None or not (timestamp < best.rounds[-1].moment or self._is_continued(best)):
+            causes = [f": {error}" for number, error in sorted(self._errors.items()) if number >= low]
+            raise BackupError(
+                f"archive {self.name} has lost the rounds up to {timestamp:.3f}{''.join(causes[:1])}"
+            )
         return best
+
+    def _is_continued(self, segment: ArchiveSegment) -> bool:
+        """Return whether the round after the last one of ``segment``, if any, is intact."""
+        if segment.head.round >= self.head.round:
+            return True
+        segments = map(self._read_segment, range(segment.number + 1, self.head.segment + 1))
+        following = next((other for other in segments if other and other.rounds), None)
+        return following is not None and following.chain == segment.head.chain
 
 
 def _require_base(track: Track) -> BaseSnapshot:
-    base = track.base()
+    base = track.base
     if base is None:
         raise BackupError(
             f"the archive has no base snapshot of queue {track.name!r} of {track.vhost!r} at that point in "

@@ -8,8 +8,9 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.backups.archive.base_snapshots import base_folder
-from brokers.backups.archive.manifest import ArchiveSegment, read_segment
-from brokers.backups.archive.manifest_writer import ManifestWriter, read_carried_tracks
+from brokers.backups.archive.manifest import ArchiveSegment
+from brokers.backups.archive.manifest_writer import ManifestWriter, load_segment
+from brokers.backups.archive.queue_index import Tracks
 from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.keys import Keys
 
@@ -29,24 +30,14 @@ def prune(
     still being written.
     """
     archive, head = manifest.segment.archive, manifest.head
-    pivot, bases, definitions = _scan_segments(store, keys, manifest, since)
-    carry = read_carried_tracks(store, keys, pivot)
-    first = pivot.number
-    for track in carry.queues.values():
-        base = track.base()
-        if base is None:
-            continue
-        bases.add(base_folder(base))
-        if track.end > base.index:
-            first = min(first, base.segment)
-    if carry.definitions is not None:
-        definitions.add(carry.definitions.path)
-    first = max(first, head.first)
-    if pivot.number > head.first and head.earliest is not None and pivot.rounds:
+    pivot, first, bases, definitions = _scan_segments(store, keys, manifest, since)
+    if pivot is not None and head.earliest is not None and pivot.number > head.pivot:
         earliest = max(head.earliest, pivot.rounds[0].moment)
-        manifest.update_head(replace(head, first=first, earliest=earliest))
-    start = read_segment(store, keys, archive, first)
-    first_round = start.rounds[0].number if start.rounds else manifest.head.round + 1
+        gaps = tuple(gap for gap in head.gaps if gap.end is None or gap.end > earliest)
+        head = replace(head, first=max(first, head.first), pivot=pivot.number, earliest=earliest, gaps=gaps)
+        manifest.update_head(head)
+    first, loaded = head.first, load_segment(store, keys, archive, head.first)
+    first_round = 0 if loaded is None else loaded[0].head.round - len(loaded[0].rounds) + 1
     for folder, low in (("segments", first), ("carry", first), ("chunks", first_round)):
         store.remove(
             archive, [path for path in store.list_folder(archive, folder) if _file_number(path) < low]
@@ -62,23 +53,36 @@ def prune(
 
 def _scan_segments(
     store: ArchiveStore, keys: Keys, manifest: ManifestWriter, since: float
-) -> tuple[ArchiveSegment, set[str | None], set[str]]:
-    """Return the manifest segment that covers ``since``, and the snapshots and definitions written since then."""
+) -> tuple[ArchiveSegment | None, int, set[str | None], set[str]]:
+    """Return the segment that covers ``since``, and the first segment, snapshots and definitions still needed."""
     head = manifest.head
-    pivot = read_segment(store, keys, head.archive, head.first)
+    pivot, first = None, head.first
     bases: set[str | None] = set()
     definitions: set[str] = set()
-    for number in range(head.first, head.segment + 1):
-        segment = read_segment(store, keys, head.archive, number)
-        if segment.rounds and segment.rounds[0].moment <= since:
-            pivot = segment
+
+    def keep(tracks: Tracks) -> None:
+        bases.update(base_folder(base) for track in tracks.queues.values() if (base := track.base))
+        definitions.update([tracks.definitions.path] if tracks.definitions else [])
+
+    for number in range(head.pivot, head.segment + 1):
+        if (loaded := load_segment(store, keys, head.archive, number)) is None:
+            continue
+        segment, carry = loaded
+        if head.earliest is not None and segment.rounds and segment.rounds[0].moment <= since:
+            pivot, first = segment, number
             bases.clear()
             definitions.clear()
+            for track in carry.queues.values():
+                base = track.base
+                if base is None or track.end > base.index:
+                    first = min(first, head.first if base is None else base.segment)
+        keep(carry)
         for round_ in segment.rounds:
             bases |= {base_folder(base) for base in round_.bases}
             if round_.definitions is not None:
                 definitions.add(round_.definitions.path)
-    return pivot, bases, definitions
+    keep(manifest.tracks)
+    return pivot, first, bases, definitions
 
 
 def _file_number(path: str) -> int:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
+from brokers.backups.archive.manifest import create_archive
 from brokers.backups.archive.queue_index import Track
 from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
@@ -73,10 +75,6 @@ def _write_rounds(pk: int, lease_token: str, stop: threading.Event) -> None:
                 if not _record_error(row, lease_token, str(error)):
                     return
                 has_more = False
-                if archiver is not None and isinstance(error, BackupError):
-                    # The round may be partly written; reopen the archive to recover its state from the store.
-                    archiver.close()
-                    archiver = None
             else:
                 if not _record_status(row, lease_token, status):
                     return
@@ -142,10 +140,19 @@ def _record_status(row: Archive, lease_token: str, status: ArchiveStatus) -> boo
     row.written += status.written
     row.earliest = earliest
     row.round = status.round
+    is_damaged = any(
+        gap.reason == "damage" and gap.overlaps(status.complete or 0.0, math.inf) for gap in status.gaps
+    )
+    problem = (
+        _("Archive files are missing or corrupt. New base snapshots are in progress.") if is_damaged else ""
+    )
+    row.problem = problem
     return _renew_lease(
         row,
         lease_token,
-        problem="",
+        problem=problem,
+        timeline=status.timeline,
+        gaps=[asdict(gap) for gap in status.gaps],
         complete=_to_datetime(status.complete),
         earliest=earliest,
         round=status.round,
@@ -168,6 +175,26 @@ def _renew_lease(row: Archive, lease_token: str, **changes: object) -> bool:
 
 def _to_datetime(timestamp: float | None) -> datetime | None:
     return None if timestamp is None else datetime.fromtimestamp(timestamp, UTC)
+
+
+def describe(archive: Archive) -> dict[str, Any]:
+    """Return the status of an archive for the command line."""
+    lag = archive.lag
+    return {
+        "name": archive.name,
+        "store": archive.store,
+        "enabled": archive.enabled,
+        "encrypted": archive.encrypted,
+        "recovery_point_seconds": None if lag is None else round(lag, 1),
+        "complete": archive.complete and archive.complete.isoformat(),
+        "earliest": archive.earliest and archive.earliest.isoformat(),
+        "queues": archive.queues,
+        "behind": archive.behind,
+        "written": archive.written,
+        "problem": archive.problem,
+        "timeline": archive.timeline,
+        "gaps": archive.gaps,
+    }
 
 
 def enable(
@@ -194,8 +221,9 @@ def enable(
         row.encrypted = Keys.load().encrypting is not None if encrypted is None else encrypted
     row.base_hours, row.keep_days = base_hours, keep_days
     row.enabled, row.problem, row.since = True, "", timezone.now()
-    archive_keys(row)
-    ArchiveStore(row.store or None)
+    keys, archive_store = archive_keys(row), ArchiveStore(row.store or None)
+    if row.pk is None:
+        create_archive(archive_store, keys, row.name)
     with transaction.atomic():
         cluster.archives.filter(enabled=True).exclude(pk=row.pk).update(enabled=False)
         row.save()

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import ClassVar, Final
 
 from brokers.backups.errors import BackupError
 from brokers.backups.store import Store, storage_error
 
 HEAD_FILE: Final = "head.json"
+IDENTITY_FILE: Final = "identity"
 FILE_PATTERN: Final = re.compile(
-    r"head\.json|segments/[0-9]{8}\.json\.zst|carry/[0-9]{8}\.json\.zst|definitions/[0-9]{10}\.json\.zst"
+    r"identity|head\.json|segments/[0-9]{8}\.json\.zst|carry/[0-9]{8}\.json\.zst|definitions/[0-9]{10}\.json\.zst"
     r"|chunks/[0-9]{10}(-[0-9]{10})?\.mqa"
     r"|bases/[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8}/(list\.json\.zst|state\.zst|[0-9]{6}\.mqb\.zst)"
 )
@@ -27,6 +29,21 @@ class ArchiveStore(Store):
     """The archives under one storage URL. All methods raise BackupError on storage errors."""
 
     file_pattern: ClassVar = FILE_PATTERN
+
+    def write(self, name: str, file: str, data: bytes) -> None:
+        """Write a file and read it back, so that a lost or torn write is never recorded as archived."""
+        super().write(name, file, data)
+        if self.read_slice(name, file, 0, len(data) + 1) != data:
+            raise BackupError(
+                f"{file} of archive {name} differs from what was just written; check {self.url}"
+            )
+
+    def _create_folders(self, name: str, file: str) -> None:
+        # Only the identity file creates the archive's folder. No other write succeeds on an empty mount point.
+        if file == IDENTITY_FILE:
+            super()._create_folders(name, file)
+        for folder in reversed(Path(file).parents[:-1]):
+            (self._folder(name) / folder).mkdir(exist_ok=True)
 
     def exists(self, name: str, file: str) -> bool:
         """Return whether ``file`` exists in the archive."""

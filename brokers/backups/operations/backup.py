@@ -15,6 +15,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.backups import console_database
+from brokers.backups.archive.coverage import Gap
 from brokers.backups.archive.extract import extract, select_tracks
 from brokers.backups.archive.queue_index import Track
 from brokers.backups.archive.recovery import ArchiveReader, RecoveryPoint
@@ -22,6 +23,7 @@ from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.consistent_cut import list_sources
 from brokers.backups.discovery import from_timestamp, import_backup, list_unregistered, read_manifests
 from brokers.backups.errors import BackupError, StoreUnavailable
+from brokers.backups.integrity import check_backup, store_mismatch
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import Manifest, SkippedQueue, read_manifest, unavailable_entry
 from brokers.backups.selection import BackupScope, Selection, describe_selection
@@ -41,6 +43,7 @@ from brokers.operations.base import (
 from brokers.operations.cluster_checks import format_names, format_queue_names, unsupported_reason
 from brokers.operations.conservation import conversion_notice
 from brokers.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
+from brokers.operations.risks import Risk
 from brokers.utils import plurals
 from brokers.utils.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.utils.formatting import duration, size
@@ -164,7 +167,8 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                 "before it was enabled or through the default exchange."
             )
             warnings.append(text % format_queue_names(incomplete, MAX_LISTED_QUEUES))
-        return Plan(tuple(lines), tuple(warnings), params=resolved)
+        risks = (Risk("loss", mismatch),) if (mismatch := store_mismatch(store)) else ()
+        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=risks)
 
     def steps(self, cluster: Cluster, job: Job[BackUpParameters]) -> Generator[Step, None, dict[str, Any]]:
         operation = models.Operation.objects.get(pk=job.pk)
@@ -248,6 +252,8 @@ def owner_of_backup(row: models.Cluster, name: str) -> Resource:
 def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]:
     """Read a new backup from the store, and yield what it lacks. ``put_file`` has compared the checksums."""
     store = Store()
+    for backup in models.Backup.objects.filter(name=result["name"]):
+        check_backup(store, backup)
     manifest = read_manifest(store, result["name"], Keys.load())
     sizes = store.sizes(manifest.name)
     for file in manifest.files:
@@ -445,11 +451,11 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         archived, point = recovery_point(params)
         queues = select_tracks(point, params.queues)
         name = recovered_backup_name(row, point)
-        # Pin the recovery point, so that a resumed run uses it even if more has been archived since.
-        resolved = params.replace(at=point.moment, name=name)
-        lines = _recovery_lines(point, queues, name, params.at)
+        resolved = params.replace(name=name)
+        is_idle = not any(gap.overlaps(point.moment, params.at) for gap in archived.head.gaps)
+        lines = _recovery_lines(point, queues, name, params.at - point.moment if is_idle else 0.0)
         warnings = recovery_warnings(row, archived, point, is_whole_cluster=params.queues is None)
-        return Plan(tuple(lines), tuple(warnings), params=resolved)
+        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=gap_risks(point, params.queues))
 
     def steps(self, cluster: Cluster, job: Job[RecoveryParameters]) -> Generator[Step, None, dict[str, Any]]:
         operation = models.Operation.objects.get(pk=job.pk)
@@ -468,7 +474,7 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
             tracks = select_tracks(point, job.params.queues)
             if job.params.queues is None:
                 reason = gettext("The archive had no base snapshot of the queue at that time.")
-                backup.skipped_queues = [unavailable_entry(track.key, 0, reason) for track in point.missing]
+                backup.skipped_queues = [unavailable_entry(key, 0, reason) for key in point.missing]
             last_report_at = 0.0
             for at in extract(archived, point, tracks, backup, keys):
                 # A queue's state is computed in memory, so another worker cannot resume partway through it.
@@ -517,9 +523,7 @@ def recovered_backup_name(row: models.Cluster, point: RecoveryPoint) -> str:
     return f"{row.slug}-at-{datetime.fromtimestamp(point.moment, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
 
 
-def _recovery_lines(
-    point: RecoveryPoint, queues: Sequence[Track], name: str, requested_at: float
-) -> Iterator[str]:
+def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, idle_s: float) -> Iterator[str]:
     yield ngettext(
         "The state of %(count)s queue and all definitions at %(timestamp)s, the latest archived point up to "
         "the requested time, will be saved as backup %(name)s in %(store)s.",
@@ -532,28 +536,37 @@ def _recovery_lines(
         "name": name,
         "store": Store().url,
     }
-    stored = sum(base.stored for track in queues if (base := track.base()) is not None)
+    stored = sum(base.stored for track in queues if (base := track.base) is not None)
     yield gettext(
         "The base snapshots (%(size)s stored) and all later changes will be read, verified and applied. "
         "The number of unsettled messages is known only afterward."
     ) % {"size": size(stored)}
     yield gettext("No cluster will be modified. You can restore or verify the backup from its page.")
-    if requested_at - point.moment >= MIN_REPORTED_IDLE_S:
-        yield gettext("Nothing changed in the %(time)s between that point and the requested time.") % {
-            "time": duration(requested_at - point.moment)
+    if idle_s >= MIN_REPORTED_IDLE_S:
+        yield gettext("The archiver was running and found no changes in the %(time)s after that point.") % {
+            "time": duration(idle_s)
         }
+
+
+def gap_risks(point: RecoveryPoint, queues: Selection) -> tuple[Risk, ...]:
+    """Return a risk for each gap that keeps the archive from having ``queues`` at the requested time."""
+    text = _(
+        "The archive does not cover the requested time for %(queues)s: %(reason)s. The result would be older or "
+        "incomplete. Choose a time up to %(start)s or after the gap."
+    )
+    return tuple(
+        Risk("loss", text % {"queues": gap_scope(gap), "reason": gap.label, "start": format_utc(gap.start)})
+        for gap in point.gaps_of(queues)
+    )
+
+
+def gap_scope(gap: Gap) -> str:
+    return queue_name(*gap.queue[:2]) if gap.queue else _("all queues")
 
 
 def recovery_warnings(
     row: models.Cluster, archived: ArchiveReader, point: RecoveryPoint, *, is_whole_cluster: bool
 ) -> Iterator[str]:
-    if point.lagging:
-        yield ngettext(
-            "%(count)s queue (%(first)s) was lagging at that time. Its last archived state will be used.",
-            "%(count)s queues, including %(first)s, were lagging at that time. Their last archived state "
-            "will be used.",
-            len(point.lagging),
-        ) % {"count": f"{len(point.lagging):,}", "first": point.lagging[0].name}
     if point.missing and is_whole_cluster:
         yield ngettext(
             "%(count)s queue (%(first)s) will be skipped because its first base snapshot was incomplete at "
@@ -561,7 +574,7 @@ def recovery_warnings(
             "%(count)s queues, including %(first)s, will be skipped because their first base snapshots "
             "were incomplete at that time.",
             len(point.missing),
-        ) % {"count": f"{len(point.missing):,}", "first": point.missing[0].name}
+        ) % {"count": f"{len(point.missing):,}", "first": point.missing[0][1]}
     if archived.cluster_name != row.name:
         yield gettext("This archive belongs to another cluster (%(name)s).") % {"name": archived.cluster_name}
 

@@ -21,6 +21,7 @@ from brokers.backups.operations.backup import (
     Recovery,
     RecoveryParameters,
     format_utc,
+    gap_risks,
     recovered_backup_name,
     recovery_point,
     recovery_warnings,
@@ -93,7 +94,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             )
         source = _ArchivedQueue(params)
         point, recovered = source.point, source.replay()
-        params = params.replace(at=point.moment, backup=recovered_backup_name(row, point))
+        params = params.replace(backup=recovered_backup_name(row, point))
         values = {"queue": self.target(params), "timestamp": format_utc(point.moment)}
         if recovered is None:
             line = _(
@@ -110,17 +111,14 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             _("Each message gets an x-restored-from header and is treated as new, so its TTL restarts."),
             _("The recovered messages are also kept as backup %s.") % params.backup,
         )
-        # Only the restored queue matters, not the others that were lagging.
-        behind = tuple(group for group in point.tracks.behind if group == source.track.group)
-        own_point = replace(point, tracks=replace(point.tracks, behind=behind))
         warnings = (
             _(
                 "Messages that were published after the point in time are not restored. Those settled after it are."
             ),
-            *recovery_warnings(row, source.archive, own_point, is_whole_cluster=False),
+            *recovery_warnings(row, source.archive, point, is_whole_cluster=False),
             *target_warnings([source.saved], NO_RENAMING, existing),
         )
-        return Plan(lines, warnings, {"at": point.moment}, params)
+        return Plan(lines, warnings, {"at": point.moment}, params, risks=gap_risks(point, [source.track.key]))
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters

@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.errors import ClusterError
 from brokers.backups import console_database, schedule
+from brokers.backups.archive.coverage import Gap
 from brokers.backups.definitions_file import MAX_FILE_BYTES, import_definitions
 from brokers.backups.errors import BackupError
 from brokers.backups.operations.restore import Restore
@@ -70,6 +71,7 @@ class BackupsPage(Page):
             .order_by("-verified")
             .first(),
             "archive": archive,
+            "archive_gaps": [Gap.from_json(row) for row in reversed(archive.gaps)] if archive else [],
             "archive_lag": lag,
             "archive_late": lag is not None and lag > ARCHIVE_LAG_WARNING_S,
         }

@@ -57,7 +57,10 @@ class ArchiveApi(Api):
         self._snapshots = snapshots
 
     async def do_archive_heads(self, params: Params) -> object:
-        """Return ``heads``: ``[[group, term, applied index], ...]`` for the queues that this node leads.
+        """Return ``heads``: ``[[group, term, applied index, checksum], ...]`` for the groups that this node leads.
+
+        ``terms`` is ``[[group, term], ...]`` for all of its replicas, from which the archiver recognizes a deposed
+        leader.
 
         The parameter ``read`` is the archiver's progress as a flat list ``[group, index, ...]``; later entries
         are retained. A changed ``boot`` (the boot ID) means that this node has restarted and lost that progress.
@@ -73,15 +76,20 @@ class ArchiveApi(Api):
             if (replica := replicas.get(group)) is not None:
                 replica.read_up_to = index
         self._snapshots.retain_unread(self._scheduler.now() + RETAIN_UNREAD_S)
+        multi = self._replication.multi
+        heads = [
+            (group, replica.term, replica.state.applied, replica.state.checksum)
+            for group, replica in replicas.items()
+            if replica.leader is not None
+        ]
+        if multi.is_leader(METADATA_GROUP) and multi.has_applied_own_term(METADATA_GROUP):
+            status = multi.status(METADATA_GROUP)
+            heads.append((METADATA_GROUP, status.term, status.applied, 0))
         return {
             "node": self._local.me.name,
             "boot": str(self._local.boot),
-            "topology": self._replication.multi.status(METADATA_GROUP).applied,
-            "heads": [
-                (group, replica.term, replica.state.applied)
-                for group, replica in replicas.items()
-                if replica.leader is not None
-            ],
+            "heads": heads,
+            "terms": multi.terms(),
         }
 
     async def do_archive_topology(self, params: Params) -> object:

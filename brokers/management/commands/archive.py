@@ -11,16 +11,19 @@ from django.utils import timezone
 
 from brokers.backups import deletion
 from brokers.backups.archive import runner as archiver
-from brokers.backups.operations.backup import Recovery
+from brokers.backups.archive.coverage import Gap
+from brokers.backups.operations.backup import Recovery, format_utc, gap_scope
 from brokers.backups.operations.scheduling import SetArchive
 from brokers.backups.operations.verify import VerifyBackup
 from brokers.backups.selection import build_selection
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
+    add_risk_option,
     parameters_from_options,
     parse_time,
     plan_and_run,
+    print_notices,
     print_result,
     run_and_report,
     run_operation,
@@ -73,6 +76,7 @@ class Command(ClusterCommand):
                 help="point in time, such as 2026-11-24T17:15:00 (UTC; default: the latest recoverable time)",
             )
             add_backup_selection_options(subparser)
+            add_risk_option(subparser, "use the last archived state if the archive does not cover the time")
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["action"] == "run":
@@ -98,17 +102,24 @@ class Command(ClusterCommand):
                 self._verify(cluster, options)
 
     def _status(self, cluster: Cluster, as_json: bool) -> None:
-        rows = [_archive_status(archive) for archive in cluster.archives.all()]
+        archives = list(cluster.archives.all())
+        rows = [archiver.describe(archive) for archive in archives]
         if as_json:
             self.stdout.write(json.dumps({"cluster": cluster.slug, "archives": rows}))
             return
-        for row in rows:
+        for archive, row in zip(archives, rows, strict=True):
             state = "on" if row["enabled"] else "off"
             lag_s = row["recovery_point_seconds"]
             recovery_point = "no recovery point yet" if lag_s is None else f"recovery point {lag_s} s"
             self.stdout.write(
                 f"{row['name']}  {state}  {recovery_point}  {size(row['written'])} written  {row['problem']}"
             )
+            if archive.earliest and archive.complete:
+                start, end = (format_utc(at.timestamp()) for at in (archive.earliest, archive.complete))
+                self.stdout.write(f"  covers {start} to {end}, timeline {archive.timeline}")
+            for gap in map(Gap.from_json, archive.gaps):
+                end = "now" if gap.end is None else format_utc(gap.end)
+                self.stdout.write(f"  gap {format_utc(gap.start)} to {end}, {gap_scope(gap)}: {gap.label}")
 
     def _latest_archive(self, cluster: Cluster) -> Archive:
         archive = cluster.archives.first()
@@ -121,7 +132,11 @@ class Command(ClusterCommand):
         queues = build_selection(options["queue"], options["delayed"])
         at = options["at"] or (archive.complete or timezone.now()).timestamp()
         params = {"store": archive.store, "archive": archive.name, "at": at, "queues": queues}
-        return runner.plan_and_confirm(Recovery(), cluster, params)
+        operation = runner.plan_and_confirm(
+            Recovery(), cluster, {**params, "accept_risks": options["accept_risk"]}
+        )
+        print_notices(self, operation)
+        return operation
 
     def _verify(self, cluster: Cluster, options: dict[str, Any]) -> None:
         """Recover the point in time into a temporary backup, verify that backup, and delete it."""
@@ -136,20 +151,3 @@ class Command(ClusterCommand):
         finally:
             deletion.delete_unchecked(backup)
         print_result(self, operation, options["json"])
-
-
-def _archive_status(archive: Archive) -> dict[str, Any]:
-    lag = archive.lag
-    return {
-        "name": archive.name,
-        "store": archive.store,
-        "enabled": archive.enabled,
-        "encrypted": archive.encrypted,
-        "recovery_point_seconds": None if lag is None else round(lag, 1),
-        "complete": archive.complete and archive.complete.isoformat(),
-        "earliest": archive.earliest and archive.earliest.isoformat(),
-        "queues": archive.queues,
-        "behind": archive.behind,
-        "written": archive.written,
-        "problem": archive.problem,
-    }

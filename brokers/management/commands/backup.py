@@ -15,6 +15,7 @@ from brokers.adapters.compat.definitions import for_rabbitmq
 from brokers.backups import deletion, schedule
 from brokers.backups.definitions_file import import_definitions
 from brokers.backups.discovery import list_unregistered, read_manifests
+from brokers.backups.integrity import check_backups
 from brokers.backups.operations.backup import AdoptBackups
 from brokers.backups.operations.scheduling import (
     SCHEDULE_LIMITS,
@@ -28,6 +29,7 @@ from brokers.backups.store import Store
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
+    add_risk_option,
     parameters_from_options,
     parse_time,
     plan_and_run,
@@ -48,6 +50,7 @@ class Command(ClusterCommand):
         create = subcommands.add("create", "create a backup")
         add_backup_selection_options(create)
         create.add_argument("--no-messages", action="store_true", help="back up only the definitions")
+        add_risk_option(create, "write to a store that has none of the earlier backups")
 
         subcommands.add("list", "list the backups of the cluster")
 
@@ -92,7 +95,11 @@ class Command(ClusterCommand):
         match options["action"]:
             case "create":
                 run_and_report(
-                    self, schedule.start(cluster, _selection(options), dispatch=False), options["json"]
+                    self,
+                    schedule.start(
+                        cluster, _selection(options), dispatch=False, accept_risks=options["accept_risk"]
+                    ),
+                    options["json"],
                 )
             case "list":
                 self._list(cluster, options["json"])
@@ -128,17 +135,18 @@ class Command(ClusterCommand):
         return backup
 
     def _list(self, cluster: Cluster, as_json: bool) -> None:
+        check_backups(cluster)
         rows = [
             {
                 "name": backup.name,
                 "cut": backup.cut and backup.cut.isoformat(),
-                "complete": backup.completed is not None and not backup.partial,
+                "complete": backup.completed is not None and not backup.partial and not backup.damage,
                 "partial": backup.partial,
                 "messages": backup.messages,
                 "bytes": backup.size,
                 "stored": backup.stored,
                 "verified": backup.verified and backup.verified.isoformat(),
-                "problem": backup.problem,
+                "problem": backup.damage or backup.problem,
             }
             for backup in cluster.backups.all()
         ]
@@ -147,6 +155,7 @@ class Command(ClusterCommand):
             return
         for row in rows:
             state = "complete" if row["complete"] else "partial" if row["partial"] else "incomplete"
+            state = f"damaged ({row['problem']})" if row["problem"] else state
             verification = f"verified {row['verified']}" if row["verified"] else "never verified"
             self.stdout.write(
                 f"{row['name']}  {state}  {row['messages']} messages  {row['cut']}  {verification}"

@@ -17,11 +17,12 @@ from brokers.management.common import (
     parameters_from_options,
     parse_time,
     plan_and_run,
+    print_notices,
     run_and_report,
     store_location,
 )
 from brokers.management.options import add_parameter_options
-from brokers.models import Cluster
+from brokers.models import Archive, Cluster
 
 
 class Command(ClusterCommand):
@@ -79,14 +80,24 @@ class Command(ClusterCommand):
             raise CommandError("--archive requires --at, the point in time to restore.")
         queues = build_selection(options["queue"], options["delayed"])
         backup_name = options["name"]
-        if options["archive"] is not None:
-            store, _, archive = options["archive"].rpartition("/")
-            recovery = Recovery.parameter_model.load(
-                {"store": store_location(store), "archive": archive, "at": options["at"], "queues": queues}
-            )
-            backup_name = plan_and_run(Recovery(), cluster, recovery).result["name"]
         kind = Restore()
-        params = parameters_from_options(kind, options, backup=backup_name).replace(
+        params = parameters_from_options(kind, options, backup=backup_name or "recovered")
+        if options["archive"] is not None:
+            store, is_url, archive = options["archive"].rstrip("/").rpartition("/")
+            if not is_url:
+                store = Archive.objects.filter(name=archive).values_list("store", flat=True).first() or ""
+            source = {
+                "store": store_location(store),
+                "archive": archive,
+                "at": options["at"],
+                "queues": queues,
+            }
+            recovery = Recovery.parameter_model.load({**source, "accept_risks": params.accept_risks})
+            recovered = plan_and_run(Recovery(), cluster, recovery)
+            print_notices(self, recovered)
+            backup_name = recovered.result["name"]
+        params = params.replace(
+            backup=backup_name,
             queues=[] if options["no_messages"] else queues,
             names=[parse_rule(rename) for rename in options["rename"]],
             **{name: None if options[name] is None else int(options[name]) for name in ("since", "until")},

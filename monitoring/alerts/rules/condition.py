@@ -32,7 +32,14 @@ _KNOWN_WITHOUT_LEADER: Final = (
     "replica_lag_seconds",
 )
 """Metrics that are valid for a queue without a leader."""
-_KNOWN_WHEN_UNREACHABLE: Final = ("answers", "backup_age", "backup_overdue", "backup_unproven", "archive_lag")
+_KNOWN_WHEN_UNREACHABLE: Final = (
+    "answers",
+    "backup_age",
+    "backup_overdue",
+    "backup_unproven",
+    "backups_damaged",
+    "archive_lag",
+)
 """Metrics that are valid for an unreachable cluster."""
 _OPTIONAL: Final = {
     "queue": ("oldest_age", "utilisation", "limit_share", "consumers", *TRAFFIC_CONTROL_METRICS),

@@ -202,6 +202,11 @@ _BUILTIN_RULES: Final = (
         message=_("No backup has been verified for {value}."),
     ),
     _builtin(
+        "backup-damaged", "cluster", "backups_damaged", threshold=0, name=_("Backup damaged"),
+        description=_("Files of a backup or of the continuous archive are missing or corrupt."),
+        message=_("Backups or archives with missing or corrupt files: {value}."),
+    ),
+    _builtin(
         "archive-behind", "cluster", "archive_lag", threshold=MINUTE, name=_("Archive lagging"),
         description=_("The continuous archive is falling behind. Recent messages are not yet available for "
             "point-in-time recovery."),

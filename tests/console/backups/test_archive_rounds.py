@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 from brokers.adapters.errors import ClusterUnavailable
-from brokers.backups.archive import base_snapshots, chunks, log_reader, manifest_writer, writer
+from brokers.backups.archive import base_snapshots, chunks, log_reader, manifest_writer, scan, writer
+from brokers.backups.archive.manifest import create_archive
 from brokers.backups.archive.recovery import ArchiveReader
 from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
@@ -20,12 +22,11 @@ from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
+from tests.recovery import Contents, recover_contents
 
 ARCHIVE_NAME = "archive-local-test"
 HOUR_S = 3600.0
 ARCHIVE_SETTINGS = ArchiveSettings(snapshot_interval_s=6 * HOUR_S, retention_s=7 * 24 * HOUR_S)
-Contents = dict[str, list[bytes]]
-T = TypeVar("T")
 
 
 class Clock:
@@ -44,8 +45,8 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     fake_clock = Clock()
-    monkeypatch.setattr(writer, "time", fake_clock)
-    monkeypatch.setattr(base_snapshots, "time", fake_clock)
+    for module in (writer, base_snapshots, manifest_writer, scan):
+        monkeypatch.setattr(module, "time", fake_clock)
     return fake_clock
 
 
@@ -86,6 +87,7 @@ class ArchiverHarness:
         self.settings = ARCHIVE_SETTINGS
         self.expected: dict[float, Contents] = {}
         self.round_number = 0
+        create_archive(store, keys, ARCHIVE_NAME)
         self.archiver = self._open()
 
     def _open(self) -> Archiver:
@@ -115,34 +117,6 @@ class ArchiverHarness:
         assert self.expected
         for timestamp in timestamps or self.expected:
             assert recover_contents(archived, timestamp) == self.expected[timestamp], timestamp
-
-
-def run_generator(work: Generator[int, None, T]) -> T:
-    """Exhaust a generator and return its return value."""
-    while True:
-        try:
-            next(work)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-
-
-def recover_contents(archived: ArchiveReader, timestamp: float) -> Contents:
-    """Return the contents of all queues at ``timestamp``, recovered from the archive."""
-    point = archived.point_at(timestamp)
-    frames = run_generator(archived.locate_frames(point, point.queues))
-    by_queue: Contents = {}
-    for track in point.queues:
-        recovered = run_generator(archived.recover_queue(track, frames[track.group]))
-        bodies = by_queue[track.name] = []
-        for block in recovered.blocks():
-            start = 0
-            for end in block.ends:
-                message = block.data[start:end]
-                bodies.append(message[6 + int.from_bytes(message[:2]) + int.from_bytes(message[2:6]) :])
-                start = end
-        assert recovered.messages == len(bodies)
-    return by_queue
 
 
 @pytest.fixture
@@ -232,7 +206,8 @@ def test_leaderless_queue_holds_back_the_recovery_point(harness: ArchiverHarness
     assert (status.complete, status.behind) == (complete_at, 1)
     late = harness.clock.now
     point = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys).point_at(late)
-    assert [track.name for track in point.lagging] == ["orders"]
+    assert [gap.queue for gap in point.gaps] == [("/", "orders")]
+    assert not point.gaps_of([("/", "other")])
     assert recover_contents(ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys), late) == {
         "orders": [b"a"],
         "other": [b"c"],
@@ -325,7 +300,7 @@ def test_archiver_resumes_after_a_partial_file_write(harness: ArchiverHarness, t
     harness.check()
 
 
-def test_archive_with_lost_rounds_is_rejected(harness: ArchiverHarness, tmp_path: Path) -> None:
+def test_lost_rounds_become_a_gap(harness: ArchiverHarness, tmp_path: Path) -> None:
     queue = harness.logs.declare("orders")
     queue.publish(b"a")
     harness.round()
@@ -334,17 +309,106 @@ def test_archive_with_lost_rounds_is_rejected(harness: ArchiverHarness, tmp_path
     harness.round()
     for path, data in saved_files.items():
         path.write_bytes(data)
-    with pytest.raises(BackupError, match="lost rounds"):
-        harness.restart()
+    lost_at = harness.clock.now
+    harness.restart()
+    assert [gap.reason for gap in harness.round().gaps if gap.overlaps(lost_at, lost_at)] == [
+        "damage",
+        "outage",
+    ]
+    harness.check([harness.clock.now])
 
 
-def test_archive_of_another_cluster_is_rejected(harness: ArchiverHarness) -> None:
-    harness.logs.declare("orders")
+def test_another_cluster_starts_a_new_timeline(harness: ArchiverHarness) -> None:
+    harness.logs.declare("orders").publish(b"a")
     harness.round()
-    harness.logs.cluster = "another"
-    harness.logs.topology += 1
-    with pytest.raises(BackupError, match="belongs to cluster cafe, but this cluster is another"):
+    harness.logs.cluster, harness.logs.boot = "another", "second"
+    assert harness.round().timeline == 2
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    assert [reader.point_at(at).cluster_id for at in harness.expected] == ["cafe", "another"]
+    harness.check()
+
+
+@pytest.mark.parametrize("is_archiver_restarted", [False, True])
+@pytest.mark.parametrize("name", ["orders", "other"])
+@pytest.mark.parametrize("count", [1, 2, 5], ids=["shorter", "equal", "longer"])
+def test_rollback_starts_a_new_timeline(
+    harness: ArchiverHarness, count: int, name: str, is_archiver_restarted: bool
+) -> None:
+    """The group ID and the term are the same in both histories, and so is the last entry if they are equally long."""
+
+    def fill(name: str, prefix: bytes, count: int) -> None:
+        queue = harness.logs.declare(name)
+        for number in range(count):
+            queue.publish(prefix + b"%d" % number)
+        queue.settle(0)
+
+    fill("orders", b"old", 2)
+    harness.round()
+    harness.logs.queues, harness.logs.topology, harness.logs.boot = {}, 1, "second"
+    fill(name, b"new", count)
+    if is_archiver_restarted:
+        harness.restart()
+    harness.round()
+    status = harness.round()
+    assert (status.timeline, status.complete) == (2, harness.clock.now)
+    harness.check()
+
+
+def test_deposed_leader_does_not_count_as_archived(harness: ArchiverHarness) -> None:
+    harness.logs.declare("orders")
+    complete_at = harness.round().complete
+    harness.logs.follower_term = 2
+    assert harness.round().complete == complete_at
+
+
+def test_unreadable_entry_is_a_gap_until_a_new_base_snapshot(harness: ArchiverHarness) -> None:
+    queue = harness.logs.declare("orders")
+    complete_at = harness.round().complete
+    queue.publish(b"a")
+    queue.damaged_index = len(queue.entries)
+    statuses = [harness.round() for _ in range(7)]
+    assert (statuses[0].complete, statuses[-1].complete) == (complete_at, harness.clock.now)
+    assert [(gap.start, gap.reason, gap.queue) for gap in statuses[-1].gaps] == [
+        (complete_at, "restart", ("/", "orders"))
+    ]
+    harness.check()
+
+
+def test_empty_mount_point_is_not_written_to(harness: ArchiverHarness, tmp_path: Path) -> None:
+    queue = harness.logs.declare("orders")
+    harness.round()
+    volume = (tmp_path / "store").rename(tmp_path / "volume")
+    (tmp_path / "store").mkdir()
+    queue.publish(b"a")
+    for _ in range(2):
+        with pytest.raises(BackupError, match="mount the store"):
+            harness.round()
+    assert not list((tmp_path / "store").iterdir())
+    volume.replace(tmp_path / "store")
+    assert [gap.reason for gap in harness.round().gaps] == ["outage"]
+    harness.check()
+
+
+@pytest.mark.parametrize("fault", ["deleted", "flipped"])
+@pytest.mark.parametrize(
+    "pattern", ["identity", "head.json", "segments/*", "carry/*", "chunks/*", "definitions/*", "bases/*/*"]
+)
+def test_damaged_files_are_noticed_and_healed(
+    harness: ArchiverHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str, fault: str
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
+    queue = harness.logs.declare("orders")
+    for number in range(7):
+        queue.publish(b"%d" % number)
         harness.round()
+    (_flip_bit if fault == "flipped" else Path.unlink)(min((tmp_path / "store" / ARCHIVE_NAME).glob(pattern)))
+    with suppress(BackupError):  # a damaged head fails one round
+        harness.round()
+    status = [harness.round() for _ in range(4)][-1]
+    assert status.complete == harness.clock.now
+    assert any(gap.reason == "damage" for gap in status.gaps) == (pattern != "identity")
+    harness.check([at for at in harness.expected if not any(gap.overlaps(at, at) for gap in status.gaps)])
 
 
 def _flip_bit(path: Path) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Generator
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,13 +17,14 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.errors import RequestRejected
-from brokers.backups.archive import recovery, runner
-from brokers.backups.archive.manifest import read_head
-from brokers.backups.archive.queue_index import Track
+from brokers.backups.archive import recovery, runner, writer
+from brokers.backups.archive.manifest import Round, read_head
+from brokers.backups.archive.queue_index import Track, Tracks
 from brokers.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.archive.writer import ArchiveStatus
 from brokers.backups.operations.backup import Recovery
+from brokers.management.common import ClusterCommand
 from brokers.models import Archive, Backup, Cluster, Operation
 from brokers.operations import worker
 from brokers.operations.runner import plan_and_confirm
@@ -58,6 +60,7 @@ def create_archive(row: Cluster) -> Archive:
             archive_row, "me", archiver.write_round(runner.archive_settings(archive_row))
         )
     archiver.close()
+    Archive.objects.update(lease="", leased_until=None)
     archive_row.refresh_from_db()
     return archive_row
 
@@ -277,13 +280,71 @@ def test_archive_commands(row: Cluster, logs: FakeLogs, capsys: pytest.CaptureFi
         call_command("archive", "recover", "--at", "2020-01-01T00:00:00")
 
 
+def test_time_in_an_outage_is_refused_unless_the_risk_is_accepted(
+    row: Cluster,
+    logs: FakeLogs,
+    viewer: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            writer, "time", SimpleNamespace(time=lambda: time.time() - 300, monotonic=time.monotonic)
+        )
+        create_archive(row)
+    logs.queues["orders"].publish(b"during the outage")
+    name = create_archive(row).name
+    at = (timezone.now() - timedelta(seconds=100)).isoformat()
+    for command in (("archive", "recover"), ("restore", "--archive", name, "--dry-run")):
+        with pytest.raises(
+            CommandError, match="does not cover the requested time for all queues.*--accept-risk loss"
+        ):
+            call_command(*command, "--at", at)
+    call_command("archive", "recover", "--at", at, "--accept-risk", "loss")
+    output = capsys.readouterr()
+    assert ("3 messages" in output.out, "Warning: The archive does not cover" in output.err) == (True, True)
+    call_command("archive", "status")
+    assert "all queues: archiving was interrupted" in capsys.readouterr().out
+    assert "archiving was interrupted" in viewer.get(BACKUPS_URL).content.decode()
+
+
+def test_restore_finds_an_archive_in_its_own_store_by_name(
+    row: Cluster, logs: FakeLogs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runner.enable(row, store=str(tmp_path / "elsewhere"))
+    archive_row = create_archive(row)
+    assert archive_row.complete is not None
+    monkeypatch.setattr(ClusterCommand, "confirm_or_preview", lambda *arguments: None)
+    call_command("restore", "--archive", archive_row.name, "--at", archive_row.complete.isoformat())
+    assert Backup.objects.get().messages == 3
+
+
+def test_damage_is_reported_in_the_status_and_as_a_metric(row: Cluster, logs: FakeLogs) -> None:
+    archive_row = create_archive(row)
+    assert backups.backup_metrics(row, time.time())["backups_damaged"] == 0
+    next((Path(ArchiveStore().url) / archive_row.name / "chunks").iterdir()).unlink()
+    logs.leaderless.add("orders")
+    archive_row = create_archive(row)
+    assert (archive_row.complete, "missing or corrupt" in archive_row.problem) == (None, True)
+    logs.leaderless.clear()
+    archive_row = create_archive(row)
+    assert (archive_row.complete is not None, archive_row.problem) == (True, "")
+    assert backups.backup_metrics(row, time.time())["backups_damaged"] == 1
+    assert backups.backup_metrics(row, time.time() + 2 * 86_400)["backups_damaged"] == 0
+
+
 def test_recovery_without_a_base_for_one_queue_is_partial(
     row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     archive_row = create_archive(row)
     assert archive_row.complete is not None
-    base = Track.base
-    monkeypatch.setattr(Track, "base", lambda track: None if track.name == "letters" else base(track))
+    add = Tracks.add
+
+    def add_without_base(tracks: Tracks, round_: Round) -> None:
+        add(tracks, round_)
+        tracks.queues[logs.queues["letters"].group].base = None
+
+    monkeypatch.setattr(Tracks, "add", add_without_base)
     params = {
         "store": "",
         "archive": archive_row.name,

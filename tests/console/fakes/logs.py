@@ -14,12 +14,15 @@ from brokers.adapters.entries import (
     MessageBlock,
     QueueState,
     encode_entry,
+    extend_checksum,
 )
 from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.adapters.interfaces.content import Chunk
 from brokers.adapters.interfaces.logs import (
+    METADATA_GROUP,
     LogChunk,
     LoggedQueue,
+    LogHead,
     LogHeads,
     Logs,
     QueueSnapshot,
@@ -49,6 +52,8 @@ class FakeQueueLog:
     bodies: dict[int, bytes] = field(default_factory=dict)
     first_retained_index: int = 1
     """Entries before this index have been removed from all replicas."""
+    damaged_index: int = 0
+    """No replica can read this entry."""
     serial: int = 0
 
     def __post_init__(self) -> None:
@@ -77,6 +82,7 @@ class FakeQueueLog:
     def _append(self, kind: int, payload: bytes) -> None:
         entry = Entry(self.group, len(self.entries) + 1, 1, kind, payload)
         self.entries.append(entry)
+        self.state.checksum = extend_checksum(self.state.checksum, entry)
         if kind == KIND_DATA:
             self.state.apply(entry.index, payload)
         else:
@@ -95,6 +101,8 @@ class FakeLogs(Logs):
         self.error: Exception | None = None
         self.topology = 1
         self.cluster = "cafe"
+        self.boot = "first"
+        self.follower_term = 1
         self.read_up_to: dict[int, int] = {}
         self.reads = 0
         self.lagging_nodes: dict[str, int] = {}
@@ -116,13 +124,16 @@ class FakeLogs(Logs):
             raise self.error
         self.read_up_to |= read
         leader_heads = {
-            q.group: (1, len(q.entries))
+            q.group: LogHead(node, 1, len(q.entries), q.state.checksum)
             for q in self.queues.values()
             if q.name not in self.leaderless and NODES[q.group % 3] == node
         }
-        return LogHeads(node, "boot", self.topology, leader_heads)
+        terms = {q.group: 1 if q.group in leader_heads else self.follower_term for q in self.queues.values()}
+        if node == NODES[0]:
+            leader_heads[METADATA_GROUP] = LogHead(node, 1, self.topology, 0)
+        return LogHeads(node, self.boot, leader_heads, {METADATA_GROUP: 1, **terms})
 
-    def topology_snapshot(self) -> TopologySnapshot:
+    def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         queues = [LoggedQueue(q.group, "/", q.name, {}, NODES) for q in self.queues.values()]
         definitions = {"queues": [{"name": name} for name in self.queues]}
         return TopologySnapshot(self.cluster, self.topology, definitions, NODES, queues)
@@ -132,6 +143,8 @@ class FakeLogs(Logs):
         queue = self.find(group)
         if first < queue.first_retained_index:
             raise NotFound(f"entry {first} is gone")
+        if first <= queue.damaged_index <= last:
+            raise ClusterUnavailable(f"entry {queue.damaged_index} is damaged")
         data = b""
         limit = min(max_bytes, self.limit)
         for entry in queue.entries[first - 1 : last]:
@@ -150,7 +163,7 @@ class FakeLogs(Logs):
                 raise ClusterUnavailable(f"{node} has not caught up")
             copy = FakeQueueLog(group, queue.name)
             for entry in queue.entries[1:last]:
-                copy.state.apply(entry.index, entry.payload)
+                copy._append(entry.kind, entry.payload)
             state = copy.state
         return QueueSnapshot(state.applied, state.dump(), state.messages, state.bytes)
 

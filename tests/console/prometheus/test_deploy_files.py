@@ -39,7 +39,14 @@ PROMTOOL = find_program("promtool")
 METRIC_NAME = re.compile(r"(?<![:\w])(?:rabbitmq|mqconsole|process)_[a-z0-9_]+")
 SCRAPE_INTERVAL_S = 15
 """Prometheus cannot resolve durations shorter than this."""
-COLLECTOR_METRICS = ("archive_lag", "backup_age", "backup_overdue", "backup_unproven", "dead_letters")
+COLLECTOR_METRICS = (
+    "archive_lag",
+    "backup_age",
+    "backup_overdue",
+    "backup_unproven",
+    "backups_damaged",
+    "dead_letters",
+)
 RABBITMQ_OVERVIEW = (
     "rabbitmq_identity_info", "rabbitmq_build_info", "rabbitmq_queue_messages_ready",
     "rabbitmq_queue_messages_unacked", "rabbitmq_queues", "rabbitmq_connections", "rabbitmq_channels",

@@ -246,6 +246,7 @@ def test_backup_metrics(row: Cluster) -> None:
         "backup_age": 200,
         "backup_unproven": 700,
         "backup_overdue": 50,
+        "backups_damaged": 0,
     }
 
 

@@ -155,6 +155,8 @@ class QueueState:
 
     def __init__(self) -> None:
         self.applied = 0
+        self.checksum = 0
+        """Identifies the log up to ``applied`` for the archiver. See ``blocks.extend_checksum``."""
         self.next_position = 0
         self.settled = IntervalSet()
         self.messages = 0
@@ -464,6 +466,7 @@ class QueueState:
         head = {
             "version": VERSION,
             "applied": self.applied,
+            "checksum": self.checksum,
             "next_position": self.next_position,
             "messages": self.messages,
             "bytes": self.bytes,
@@ -545,6 +548,7 @@ class QueueState:
         )
         state.index = PositionIndex(index_ints)
         state.kept = head["kept"]
+        state.checksum = head.get("checksum", 0)
         state.closed = head.get("closed", "")
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])

@@ -112,6 +112,15 @@ class Multi:
         member = self._groups.get(group)
         return member is not None and member.role is Role.LEADER
 
+    def terms(self) -> list[tuple[int, int]]:
+        """Return the ID and the current term of every group on this node."""
+        return [(group.id, group.term) for group in self._groups.values()]
+
+    def has_applied_own_term(self, group: int) -> bool:
+        """Return whether an entry of the current term is applied, and thus all entries of earlier terms."""
+        member = self._groups[group]
+        return member.log.term(member.last_applied) == member.term
+
     def leader_of(self, group: int) -> int | None:
         """Return the last known leader of ``group``, or None."""
         member = self._groups.get(group)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from brokers.engine.control.rows import LeaderChange
+from brokers.engine.core.messages.blocks import extend_checksum
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.queue.entries import JOURNAL, MOVE, PUBLISH_KINDS, EntryMessages, SettleOutcome
 from brokers.engine.core.queue.journal import JournalApplied
@@ -232,6 +233,7 @@ class DurableReplica(QueueReplica):
     def apply_entry(self, entry: Entry) -> None:
         """Apply a committed Raft entry of any kind."""
         self.logged_bytes += len(entry.payload)
+        self.state.checksum = extend_checksum(self.state.checksum, entry)
         if entry.kind == KIND_DATA:
             self.apply(entry.index, entry.payload)
         elif entry.kind == KIND_NOOP:

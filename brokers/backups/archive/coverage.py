@@ -1,0 +1,104 @@
+"""The time ranges that an archive does not cover. Every other time of its recovery window can be restored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any, Final, Literal, Self
+
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_noop
+
+MAX_STALENESS_S: Final = 10.0
+"""A time is covered only if the archived state is at most this much older."""
+MAX_OPEN_GAPS: Final = 50
+"""If more queues than this lag at once, one gap for all queues replaces theirs."""
+MAX_CLOSED_GAPS: Final = 200
+
+Key = tuple[str, ...]
+"""The ``SourceKey`` of a queue."""
+ALL_QUEUES: Final[Key] = ()
+Reason = Literal["lag", "outage", "restart", "timeline", "damage"]
+REASON_LABELS: Final[Mapping[Reason, str]] = {
+    "lag": gettext_noop("the log could not be read"),
+    "outage": gettext_noop("archiving was interrupted"),
+    "restart": gettext_noop("a new base snapshot was needed"),
+    "timeline": gettext_noop("the cluster's history changed, and a new timeline started"),
+    "damage": gettext_noop("archive files are missing or corrupt"),
+}
+"""In ascending order of severity."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """The times after ``start`` and before ``end`` (None: until now) are not covered for ``queue``."""
+
+    start: float
+    end: float | None
+    reason: Reason
+    queue: Key = ALL_QUEUES
+
+    @classmethod
+    def from_json(cls, row: Mapping[str, Any]) -> Self:
+        return cls(row["start"], row["end"], row["reason"], tuple(row["queue"]))
+
+    @property
+    def label(self) -> str:
+        return _(REASON_LABELS[self.reason])
+
+    def overlaps(self, start: float, end: float) -> bool:
+        """Return whether any time from ``start`` to ``end``, inclusive, is in the gap."""
+        return self.start < end and (self.end is None or start < self.end)
+
+
+def latest_covered(gaps: Iterable[Gap], moment: float) -> float:
+    """Return the latest time up to ``moment`` that is covered for all queues."""
+    for gap in sorted(gaps, key=lambda gap: gap.start, reverse=True):
+        if gap.overlaps(moment, moment):
+            moment = gap.start
+    return moment
+
+
+def advance(
+    gaps: Sequence[Gap], previous: float, moment: float, lagging: Mapping[Key, Reason]
+) -> tuple[Gap, ...]:
+    """Return the gaps after a round at ``moment`` that did not archive the ``lagging`` queues.
+
+    ``previous`` is the time of the round before it.
+    """
+    closed = [gap for gap in gaps if gap.end is not None]
+    opened = {gap.queue: gap for gap in gaps if gap.end is None and gap.reason != "damage"}
+    closed += [replace(gap, end=moment) for gap in gaps if gap.end is None and gap.reason == "damage"]
+    if moment - previous > MAX_STALENESS_S:
+        closed.append(Gap(previous, moment, "outage"))
+    if len(lagging) > MAX_OPEN_GAPS or ALL_QUEUES in lagging:
+        lagging = {ALL_QUEUES: _most_severe(lagging.values())}
+    current = []
+    for key, reason in lagging.items():
+        # A gap continues every open gap that may have included its queue.
+        earlier = [gap for gap in opened.values() if ALL_QUEUES in (key, gap.queue) or gap.queue == key]
+        start = min((gap.start for gap in earlier), default=previous)
+        current.append(Gap(start, None, _most_severe([reason, *(gap.reason for gap in earlier)]), key))
+    for key, gap in opened.items():
+        is_continued = key in lagging or ALL_QUEUES in lagging
+        if not is_continued and (gap.reason != "lag" or moment - gap.start > MAX_STALENESS_S):
+            closed.append(replace(gap, end=moment))
+    return (*_limit(closed), *current)
+
+
+def _most_severe(reasons: Iterable[Reason]) -> Reason:
+    return max(reasons, key=list(REASON_LABELS).index)
+
+
+def _limit(closed: list[Gap]) -> list[Gap]:
+    """Merge the closest gaps until few enough remain. Merging never covers a time that was not covered."""
+    closed.sort(key=lambda gap: gap.start)
+    while len(closed) > MAX_CLOSED_GAPS:
+        distances = [second.start - (first.end or 0.0) for first, second in pairwise(closed)]
+        at = distances.index(min(distances))
+        first, second = closed[at : at + 2]
+        end = max(first.end or 0.0, second.end or 0.0)
+        queue = first.queue if first.queue == second.queue else ALL_QUEUES
+        closed[at : at + 2] = [Gap(first.start, end, _most_severe((first.reason, second.reason)), queue)]
+    return closed
