@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from brokers.backups.errors import BackupError, StoreFailed
+from brokers.backups.errors import BackupError, StoreFailed, StoreUnavailable
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import MANIFEST_FILE, read_manifest
 from brokers.backups.parts import fetch_verified
@@ -24,8 +24,16 @@ def store_mismatch(store: Store) -> str:
 
     Backup names are unique, so the backups themselves identify a store.
     """
-    names = set(Backup.objects.filter(completed__isnull=False).values_list("name", flat=True))
-    if not names or not names.isdisjoint(store.names()):
+    # A recovery writes its result wherever it can, so that result does not identify the store.
+    backups = Backup.objects.filter(completed__isnull=False).exclude(
+        operation__kind__in=("recovery", "restore-queue")
+    )
+    names = set(backups.values_list("name", flat=True))
+    try:
+        if not names or not names.isdisjoint(store.names()):
+            return ""
+    except StoreUnavailable as error:
+        logger.info("the backup will wait for the store: %s", error)
         return ""
     return _(
         "%(store)s contains none of the backups that this console lists. If its volume is not mounted, a new "
@@ -37,16 +45,11 @@ def check_backup(store: Store, backup: Backup) -> None:
     """Record whether a file of a completed backup is missing or has the wrong size. Raises BackupError."""
     sizes = store.sizes(backup.name)
     parts = [part for queue_parts in backup.queues.values_list("parts", flat=True) for part in queue_parts]
-    paths = [
-        file["path"]
-        for file in (backup.definitions, *parts)
-        if file and sizes.get(file["path"]) != file["size"]
-    ]
-    damage = ""
-    if paths := paths if sizes.get(MANIFEST_FILE) else [MANIFEST_FILE]:
-        damage = (
-            _("The file %s is missing from the store or has the wrong size. Create a new backup.") % paths[0]
-        )
+    files = [file for file in (backup.definitions, *parts) if file]
+    paths = [] if sizes.get(MANIFEST_FILE) else [MANIFEST_FILE]
+    paths += [file["path"] for file in files if sizes.get(file["path"]) != file["size"]]
+    text = _("The file %s is missing from the store or has the wrong size. Create a new backup.")
+    damage = text % paths[0] if paths else ""
     if damage and not backup.damage:
         logger.error("backup %s in %s is damaged: %s", backup.name, store.url, damage)
     if damage != backup.damage:

@@ -205,7 +205,7 @@ class ForcedRecovery:
             f"Recovered. The report is in {ClusterConfig.reports_dir(self._config.home, RECOVERIES)} and "
             "will be added to the audit log.\n"
             f"Next: {'add machines or nodes, spread replicas (Nodes page), ' if lost else ''}create a "
-            "backup, start a new archive."
+            "backup."
         )
 
     # -- inspection

@@ -114,7 +114,7 @@ def test_cluster_recovers_after_losing_three_of_five_nodes(
         "gone": ["new"],
     }
     assert cluster.control.call("archive_topology")["cluster"] != cluster_id, (
-        "the cluster ID must change, so that an archive does not continue"
+        "the cluster ID must change, so that an archive starts a new timeline"
     )
 
     settings.MQ_HOME = home

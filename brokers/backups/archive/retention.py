@@ -31,6 +31,7 @@ def prune(
     """
     archive, head = manifest.segment.archive, manifest.head
     pivot, first, bases, definitions = _scan_segments(store, keys, manifest, since)
+    manifest.check_head()  # a store that was not mounted would make every file look unreferenced
     if pivot is not None and head.earliest is not None and pivot.number > head.pivot:
         earliest = max(head.earliest, pivot.rounds[0].moment)
         gaps = tuple(gap for gap in head.gaps if gap.end is None or gap.end > earliest)

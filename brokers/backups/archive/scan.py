@@ -9,9 +9,9 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeVar
 
 from brokers.backups.archive.base_snapshots import BaseSnapshotReader, base_folder
 from brokers.backups.archive.coverage import Gap
@@ -33,6 +33,8 @@ VERIFIED_BYTES_PER_S: Final = 512 << 10
 MIN_READ_COST_BYTES: Final = 16 << 10
 """A smaller read counts as this many bytes, which limits the number of requests."""
 MAX_BURST_S: Final = 10.0
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,17 @@ class _Damage:
     def affects(self, tracks: Tracks) -> bool:
         has_definitions = tracks.definitions is None or tracks.definitions.path not in self.paths
         return not has_definitions or bool(self.affected_groups(tracks))
+
+
+def _unless_damaged(read: Callable[[], T]) -> T | None:
+    """Return the result of ``read``, or None if a file is missing, corrupt or unreadable."""
+    try:
+        return read()
+    except StoreUnavailable:
+        raise
+    except BackupError as error:
+        logger.info("%s", error)
+        return None
 
 
 class Scan:
@@ -148,7 +161,7 @@ class Scan:
         head = self._manifest.head
         if number < head.first or not head.round:
             return []
-        loaded = load_segment(self._store, self._keys, self._name, number)
+        loaded = self._load_segment(number)
         if loaded is None or not self._is_linked(loaded[0]):
             self._report(number, segment_path(number), self._last_moment_before(number))
             return []
@@ -179,13 +192,11 @@ class Scan:
         following = self._read_segment(segment.number + 1)
         return following is None or following.chain == segment.head.chain
 
+    def _load_segment(self, number: int) -> tuple[ArchiveSegment, Tracks] | None:
+        return _unless_damaged(lambda: load_segment(self._store, self._keys, self._name, number))
+
     def _read_segment(self, number: int) -> ArchiveSegment | None:
-        try:
-            return read_segment(self._store, self._keys, self._name, number)
-        except StoreUnavailable:
-            raise
-        except BackupError:  # reported when the scan reaches that segment
-            return None
+        return _unless_damaged(lambda: read_segment(self._store, self._keys, self._name, number))
 
     def _last_moment_before(self, number: int) -> float:
         head = self._manifest.head
@@ -198,13 +209,12 @@ class Scan:
         if base is None or base.listing is None:
             return []
         if base.listing not in self._base_files:
-            try:
-                reader = BaseSnapshotReader(
+            reader = _unless_damaged(
+                lambda: BaseSnapshotReader(
                     self._store, self._keys, self._name, base, encrypted=segment.encrypted
                 )
-            except StoreUnavailable:
-                raise
-            except BackupError:  # reported when the listing is verified
+            )
+            if reader is None:  # reported when the listing is verified
                 return [base.listing]
             self._base_files[base.listing] = reader.files
         return [base.listing, *self._base_files[base.listing]]
@@ -215,17 +225,12 @@ class Scan:
             return True
         # A file that is read as a whole must not be longer either.
         end = extent.offset + extent.size + (0 if extent.path.startswith("chunks/") else 1)
-        try:
-            data = self._store.read_slice(self._name, extent.path, extent.offset, end)
-        except StoreUnavailable:
-            raise
-        except BackupError:
-            return False
-        return hashlib.sha256(data).hexdigest() == extent.sha256
+        data = _unless_damaged(lambda: self._store.read_slice(self._name, extent.path, extent.offset, end))
+        return data is not None and hashlib.sha256(data).hexdigest() == extent.sha256
 
     def _verify(self, number: int, extent: _Extent) -> None:
         if not self._is_intact(number, extent):
-            # Only the first damaged frame of a file is reported, so every frame of the segment is suspect.
+            # A file is reported only once, so the gap must include all of its frames.
             frames = [other.moment for other in self._extents(number) if other.path == extent.path]
             self._report(number, extent.path, min(frames, default=extent.moment))
 
@@ -235,7 +240,7 @@ class Scan:
         self._known.add((number, path))
         self._sizes.pop(number + 1, None)
         damage = self._found.setdefault(number, _Damage(moment))
-        damage.start = min(damage.start, moment - 0.001)
+        damage.start = min(damage.start, round(moment - 0.001, 3))
         damage.paths.add(path)
         if not path.startswith(("bases/", "definitions/")):
             damage.log_segment = number
@@ -248,7 +253,7 @@ class Scan:
         gaps: list[Gap] = []
         current: _Damage | None = None
         for number in range(min(found), self._manifest.head.segment + 1):
-            if current is not None and (loaded := load_segment(self._store, self._keys, self._name, number)):
+            if current is not None and (loaded := self._load_segment(number)):
                 segment, carry = loaded
                 if segment.rounds and not current.affects(carry):
                     gaps.append(Gap(current.start, segment.rounds[0].moment, "damage"))

@@ -38,6 +38,7 @@ from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import File
 from brokers.backups.parts import put_file
+from brokers.backups.signing import canonical_json
 
 logger = logging.getLogger(__name__)
 
@@ -444,7 +445,11 @@ class Archiver:
 
 
 def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | Track) -> bool:
-    return (queue.key, queue.arguments) == (other.key, other.arguments)
+    # An argument that is NaN does not equal itself.
+    has_same_arguments = queue.arguments == other.arguments or canonical_json(
+        queue.arguments
+    ) == canonical_json(other.arguments)
+    return queue.key == other.key and has_same_arguments
 
 
 def _track_start(queue: LoggedQueue, end: int, checksum: int) -> TrackStart:

@@ -543,7 +543,7 @@ def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, id
     ) % {"size": size(stored)}
     yield gettext("No cluster will be modified. You can restore or verify the backup from its page.")
     if idle_s >= MIN_REPORTED_IDLE_S:
-        yield gettext("The archiver was running and found no changes in the %(time)s after that point.") % {
+        yield gettext("The archiver's rounds in the %(time)s after that point found no changes.") % {
             "time": duration(idle_s)
         }
 

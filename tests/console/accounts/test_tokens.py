@@ -14,7 +14,7 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from brokers.models import Cluster, Operation
+from brokers.models import Archive, Cluster, Operation
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.api import urls
 from mqconsole.api.schema import openapi_schema
@@ -161,6 +161,9 @@ def test_read_endpoints(api: Callable[..., ApiClient], fake: FakeCluster) -> Non
     assert api_client.get("/api/v1/clusters/local/queues/~2F/hello").json()["leader"] == "node1"
     assert api_client.get("/api/v1/clusters/local/queues/~2F/none").status_code == 404
     assert api_client.get("/api/v1/clusters/local/queues?limit=-1").status_code == 400
+    gap = {"start": 1.0, "end": None, "reason": "lag", "queue": ["/", "orders"]}
+    Archive.objects.create(cluster=Cluster.objects.get(slug="local"), name="archive", gaps=[gap])
+    assert api_client.get("/api/v1/clusters/local/archives").json()["archives"][0]["gaps"] == [gap]
     assert len(api_client.get("/api/v1/clusters/local/nodes").json()["nodes"]) == 3
     assert api_client.get("/api/v1/clusters/local").json()["nodes_running"] == 3
     fake.unavailable_reason = "no node responded"

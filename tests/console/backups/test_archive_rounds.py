@@ -334,7 +334,7 @@ def test_another_cluster_starts_a_new_timeline(harness: ArchiverHarness) -> None
 def test_rollback_starts_a_new_timeline(
     harness: ArchiverHarness, count: int, name: str, is_archiver_restarted: bool
 ) -> None:
-    """The group ID and the term are the same in both histories, and so is the last entry if they are equally long."""
+    """Both histories have the same group ID and term, and the same last entry if they are equally long."""
 
     def fill(name: str, prefix: bytes, count: int) -> None:
         queue = harness.logs.declare(name)

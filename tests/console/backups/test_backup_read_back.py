@@ -10,11 +10,12 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
+from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.content import Chunk
 from brokers.adapters.interfaces.retained import History
 from brokers.adapters.stream_gaps import Gap
 from brokers.adapters.types import QueueKey
-from brokers.backups import schedule
+from brokers.backups import deletion, integrity, schedule
 from brokers.backups.operations.backup import AdoptBackups, BackUp
 from brokers.backups.operations.scheduling import SetBackupSchedule
 from brokers.backups.store import Store
@@ -38,6 +39,39 @@ def test_a_store_that_damages_a_file_fails_the_backup(
     operation = run_until_finished(schedule.start(row, dispatch=False))
     assert (operation.state, operation.backup.completed) == (Operation.State.FAILED, None)
     assert "SHA-256" in operation.error
+
+
+def test_an_unmounted_store_is_noticed_and_not_written_to(
+    row: Cluster, content: FakeContent, settings: Any, viewer: Client
+) -> None:
+    run_to_success(schedule.start(row, dispatch=False))
+    store = Path(settings.MQ_BACKUPS)
+    volume = store.rename(store.with_name("volume"))
+    with pytest.raises(ClusterError, match="contains none of the backups"):
+        schedule.start(row, dispatch=False)
+    integrity.check_backups(row)
+    assert schedule.recovery_point(row) is None
+    assert "files missing" in viewer.get(reverse("backups", args=[row.slug])).content.decode()
+    volume.rename(store)
+    integrity.check_backups(row)
+    assert schedule.recovery_point(row) is not None
+    store.rename(volume)
+    run_to_success(schedule.start(row, dispatch=False, accept_risks=["loss"]))
+
+
+@pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted", "corrupt"])
+def test_retention_keeps_the_last_intact_backup(
+    row: Cluster, content: FakeContent, settings: Any, is_deleted: bool
+) -> None:
+    _oldest, intact, newest = (
+        run_to_success(schedule.start(row, scheduled=True, dispatch=False)).backup for _ in range(3)
+    )
+    path = Path(settings.MQ_BACKUPS) / newest.name / "queues/000002/000001.mqb.zst"
+    path.write_bytes(path.read_bytes()[::-1])
+    if is_deleted:
+        path.unlink()
+    deletion.prune(BackupSchedule.objects.create(cluster=row, keep_last=1))
+    assert (list(row.backups.all()), list(row.complete_backups())) == ([newest, intact], [intact])
 
 
 def test_a_file_that_disappears_is_found(row: Cluster, content: FakeContent, settings: Any) -> None:

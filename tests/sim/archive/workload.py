@@ -30,7 +30,7 @@ class Workload:
         """The contents that the cluster may have had from each time onward."""
 
     def compare(self, queue: str, restored: list[bytes] | None, start: float, end: float) -> None:
-        """Raise ``Violation`` unless the cluster can have had ``restored`` between two times. None means no queue."""
+        """Raise ``Violation`` unless a queue can have had ``restored`` (None: no queue) between two times."""
         low, high = (bisect_right(self._history, at, key=lambda item: item[0]) for at in (start, end))
         states = [contents.get(queue) for _, options in self._history[low - 1 : high] for contents in options]
         required = set.intersection(*(set(state or ()) for state in states))
