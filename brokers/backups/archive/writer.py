@@ -187,8 +187,10 @@ class Archiver:
         keys: dict[int, Key] = {METADATA_GROUP: ALL_QUEUES} | {
             queue.group: queue.key for queue in declared.queues
         }
+        # A queue whose archived state is dropped has no recent state either, however short its gap is.
+        dropped = {manifest.tracks.queues[group].key for group in round_.gone}
         lagging: dict[Key, Reason] = {
-            keys[group]: "restart" if group in restarts or group in self._restarts else "lag"
+            keys[group]: "restart" if keys[group] in dropped or group in self._restarts else "lag"
             for group in round_.behind
         }
         is_new_timeline = "timeline" in restarts.values()
@@ -375,6 +377,8 @@ class Archiver:
             return False
         if (end, checksum) != (head.index, head.checksum):
             self._restarts[group] = "timeline"
+            if not track.verified:  # reading this log from its start again would give the same result
+                self._needs_snapshot.add(group)
         return group not in self._restarts
 
     # -- base snapshots

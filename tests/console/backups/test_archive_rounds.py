@@ -354,6 +354,18 @@ def test_rollback_starts_a_new_timeline(
     harness.check()
 
 
+def test_queue_that_is_replaced_has_a_gap_however_short(harness: ArchiverHarness) -> None:
+    harness.logs.declare("orders").publish(b"old")
+    harness.round()
+    harness.logs.declare("orders").publish(b"new")
+    harness.logs.leaderless.add("orders")
+    harness.clock.now -= 9
+    harness.round()
+    harness.logs.leaderless.clear()
+    harness.clock.now -= 9
+    assert [(gap.reason, gap.queue) for gap in harness.round().gaps] == [("restart", ("/", "orders"))]
+
+
 def test_deposed_leader_does_not_count_as_archived(harness: ArchiverHarness) -> None:
     harness.logs.declare("orders")
     complete_at = harness.round().complete

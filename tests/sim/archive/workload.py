@@ -48,6 +48,7 @@ class Workload:
         self.contents = after
 
     async def _finish(self) -> None:
+        await asyncio.sleep(0.001)  # a node that was just started replaces its predecessor
         await self._world.until(self._is_applied, "all nodes have the contents of the model")
         self._history.append((time.time(), [self.contents]))
 
@@ -67,7 +68,6 @@ class Workload:
     async def start(self) -> None:
         for name in self._world.names:
             self._world.start(name)
-        await self._world.until(self._world.is_ready, "all nodes are ready")
         await self._finish()
 
     async def change(self) -> None:
@@ -100,7 +100,10 @@ class Workload:
         self._begin(after)
         for name in self._world.names:
             self._world.kill(name)
-            change_data(name, self._world.config.data_dir(name))
+            data = self._world.config.data_dir(name)
+            change_data(name, data)
+            # The marker is part of the machine's image. A newer one would keep the node from voting.
+            data.with_name(f"{name}.synced").unlink(missing_ok=True)
         await asyncio.sleep(self._rng.choice([0, 0, 3]))
         await self.start()
 
