@@ -25,5 +25,5 @@ def test_every_covered_time_is_restored_correctly(seed: int) -> None:
 
 
 def test_simulation_detects_a_planted_bug() -> None:
-    result = simulate("--bug", "history_is_identified_by_index", "--seed", "1", "--seeds", "10")
+    result = simulate("--bug", "store_has_no_identity", "--seed", "1", "--seeds", "10")
     assert "Violation" in result.stdout, result.stdout + result.stderr

@@ -154,7 +154,7 @@ class Run:
 
     def _check(self, at: float, *, is_exact: bool = False) -> bool:
         """Restore the queues that are covered at a time, and compare them. Return whether all are covered."""
-        point = None
+        gaps: list[coverage.Gap] = []
         try:
             reader = ArchiveReader(ArchiveStore(str(self._root)), NAME, KEYS)
             gaps = [gap for gap in reader.head.gaps if gap.overlaps(at, at)]
