@@ -91,6 +91,7 @@ def test_a_flipped_bit_is_found_and_repaired(make_cluster: Callable[..., Cluster
         cluster.kill(victim)
         flip_bit(largest_segment(cluster, victim))
         cluster.start_node(victim)
+        cluster.wait_until_complete()
     else:
         flip_bit(largest_segment(cluster, victim))
     traffic.consume([cluster.node(name).amqp for name in cluster.names if name != victim])
@@ -99,7 +100,7 @@ def test_a_flipped_bit_is_found_and_repaired(make_cluster: Callable[..., Cluster
     scan_disk(cluster, victim)
     cluster.wait_for(lambda: replicas_match(cluster), "all replicas have the same state")
     assert cluster.running() == cluster.names
-    assert "is damaged; check the disk" in cluster.log_path(victim).read_text()
+    assert "check the disk" in cluster.log_path(victim).read_text()
 
 
 def body(number: int) -> bytes:

@@ -30,6 +30,7 @@ from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.engine.core.queue.arguments import STREAM
 from brokers.engine.core.queue.retention import downsample
 from brokers.engine.core.queue.settings import QueueSettings
+from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.management.gate_stats import gate_row
 from brokers.engine.node.listeners.counters import RATE_HOLD_S, QueueCounts, Rates, queue_counts
@@ -386,7 +387,10 @@ class QueueRows:
             return None
         entry = state.locate(state.settled.floor).entry
         if stats.oldest is None or stats.oldest[0] != entry:
-            stats.oldest = (entry, replica.read(entry).stamp / 1000)
+            try:
+                stats.oldest = (entry, replica.read(entry).stamp / 1000)
+            except UnreadableRecord:
+                return None  # The read has started the repair.
         return round_age(max(0.0, replica.clock() / 1000 - stats.oldest[1]))
 
 

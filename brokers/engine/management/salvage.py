@@ -20,6 +20,7 @@ from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue import salvage
 from brokers.engine.core.queue.entries import EntryMessages
 from brokers.engine.core.queue.state import QueueState
+from brokers.engine.core.raft.group import REBUILD_TERM_GAP
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.engine.core.raft.types import Membership
 from brokers.engine.node.cluster.rpc import Api, Calls, queue_from_params
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
 
 CALL_TIMEOUT_S = 3600.0
 """Time for a node to read or copy a whole queue. A node that hangs loses its link much earlier."""
-GAP = 1 << 24
-"""The distance of the new term and first index from the old ones, which the old replicas cannot close."""
+INDEX_GAP = 1 << 24
+"""The distance of the new log's first index from the old log's end, which the old replicas cannot close."""
 WRITE_BATCH_BYTES = 1 << 20
 DISK_RESERVE_SEGMENTS = 4
 
@@ -81,7 +82,12 @@ class SalvageApi(Api):
                     raise
                 _log.warning("cannot plan the salvage of %r on a node that is down: %s", info.name, error)
                 unreachable.append(self._directory.node_name(node))
-        if not plans or (unreachable and not is_dry_run and not flag(params, "force", False)):
+        if 2 * len(plans) <= len(info.replicas):
+            # The others could continue the old log without learning of the new one.
+            raise conflict(
+                f"cannot salvage {info.name!r} without a majority of its replicas. Start {', '.join(unreachable)}"
+            )
+        if unreachable and not is_dry_run and not flag(params, "force", False):
             raise conflict(
                 f"cannot salvage {info.name!r}: {', '.join(unreachable)} may have an intact copy. Start it, or "
                 "force the salvage if it is permanently lost"
@@ -100,7 +106,7 @@ class SalvageApi(Api):
             self._require_unavailable(info)  # Planning may have found copies.
             term = max(plan["term"] for plan in plans.values())
             result = await self._call(node, "salvage_replica", {"group": info.group, "term": term})
-        # A replica that is down or has lost records may have had later messages.
+        # A replica that has lost records may have had later messages.
         is_complete = 2 * sum(not plan["is_damaged"] for plan in plans.values()) > len(info.replicas)
         return {**result, "is_exact": result["is_exact"] and is_complete, "unreachable": unreachable}
 
@@ -197,7 +203,7 @@ class SalvageApi(Api):
         """Rebuild the queue from this node's replica, in a term after ``term``."""
         group, term = self._fenced_group(params), number(params, "term", low=0)
         task = self._tasks[group] = asyncio.create_task(
-            self._rebuild(self._state.by_group[group], term + GAP)
+            self._rebuild(self._state.by_group[group], term + REBUILD_TERM_GAP)
         )
         task.add_done_callback(lambda _: self._tasks.pop(group))
         return await asyncio.shield(task)  # The log must not stay half rebuilt if the caller disconnects.
@@ -246,7 +252,7 @@ class SalvageApi(Api):
     async def _copy(self, group: int, term: int, plan: salvage.SalvagePlan, state: QueueState) -> Snapshot:
         """Append the salvaged messages to the log and apply them to ``state``. Return its snapshot."""
         replication = self._replication
-        first = replication.log.end_of(group)[1] + GAP
+        first = replication.log.end_of(group)[1] + INDEX_GAP
         state.applied = first
         read = lru_cache(1)(
             lambda index: EntryMessages(replication.log.read(group, index, index, 0)[0].payload)

@@ -61,6 +61,8 @@ class LogSettings:
     """Idle time after which the writer appends an empty batch to prove that the last one was synced (see
     ``scan``).
     """
+    copy_sync_interval_s: float = 1.0
+    """Time within which the items in a segment's copy file are synced (see ``copies``)."""
     disk_full_retry_s: float = 0.5
     """Interval between write attempts while the disk is full."""
     open_segments: int = 64

@@ -9,8 +9,8 @@ The file starts with the segment's header. One item follows for each record::
 
     u32 offset of the record | the record's header | u32 length | payload, or its start | u32 crc32 of that
 
-An item is written after its record is synced, so it proves that the record was durable. The file is never synced,
-and may lack any item.
+An item is written after its record is synced, so it proves that the record was durable. No confirm waits for this
+file, so it may lack any item.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from brokers.engine.core.queue.entries import BULK_KINDS, TABLE_OFFSET
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.batch import Batch
-from brokers.engine.storage.disk import DISK_FULL_ERRNOS
+from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 
 SUFFIX = ".copy"
 
@@ -73,16 +73,19 @@ def copy_path(segment_path: Path) -> Path:
     return segment_path.with_name(segment_path.name.replace(".log", SUFFIX))
 
 
-def append_copies(segment_path: Path, salt: int, items: Iterable[bytes]) -> None:
+def append_copies(disk: Disk, segment_path: Path, salt: int, items: Iterable[bytes], *, sync: bool) -> None:
     """Append ``items`` to the copy file of a segment, creating it if necessary. A full disk omits them."""
-    number = int(segment_path.name.partition(".")[0])
+    path, number = copy_path(segment_path), int(segment_path.name.partition(".")[0])
     try:
-        fd = os.open(copy_path(segment_path), os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        fd = disk.open(path, os.O_RDWR | os.O_CREAT)
         try:
-            header = b"" if os.fstat(fd).st_size else fmt.pack_segment_header(number, salt)
-            os.write(fd, b"".join((header, *items)))
+            size = os.fstat(fd).st_size
+            header = b"" if size else fmt.pack_segment_header(number, salt)
+            disk.write(fd, (b"".join((header, *items)),), size)
+            if sync:
+                disk.sync_all(fd, path)
         finally:
-            os.close(fd)
+            disk.close(fd)
     except OSError as error:
         if error.errno not in DISK_FULL_ERRNOS:
             raise

@@ -75,7 +75,7 @@ def create_segment(
         reserve.rename_to(path)
         # The name must be durable before any record in this segment is reported as durable.
         disk.sync_folder(folder)
-        copies.append_copies(path, salt, copies.pack_batch_copies(batch))
+        copies.append_copies(disk, path, salt, copies.pack_batch_copies(batch), sync=False)
     except OSError:
         disk.close(fd)
         raise
@@ -95,7 +95,7 @@ def seal_segment(disk: Disk, fd: int, path: Path, size: int, salt: int) -> int:
     items = [
         copies.pack_copy(size + at, end[at : at + fmt.HEADER_BYTES], b"") for at in (0, fmt.HEADER_BYTES)
     ]
-    copies.append_copies(path, salt, items)
+    copies.append_copies(disk, path, salt, items, sync=True)
     return size + len(end)
 
 
@@ -122,10 +122,10 @@ def remove_segments(
     """
     for number in numbers:
         path, sidecar = log_path(folder, number), sidecar_path(folder, number)
-        if sidecar.exists():
-            disk.remove(sidecar)
-        for suffix in (copies.SUFFIX, SUSPECT_SUFFIX):
-            path.with_suffix(suffix).unlink(missing_ok=True)
+        for companion in (sidecar, copies.copy_path(path)):
+            if companion.exists():
+                disk.remove(companion)
+        path.with_suffix(SUSPECT_SUFFIX).unlink(missing_ok=True)
         if path.exists() and (number in in_use or not reserve.recycle(path)):
             disk.remove(path)
     disk.sync_folder(folder)

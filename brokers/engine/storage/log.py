@@ -253,8 +253,10 @@ class Log:
         """The position up to which the log is durable."""
         return self._writer.synced
 
-    def mark_damaged(self, groups: Iterable[int], on_durable: Callable[[], None] | None = None) -> None:
-        """Record that these Raft groups may have lost their last entries.
+    def mark_damaged(
+        self, groups: Iterable[int], on_durable: Callable[[], None] | None = None, *, first: int | None = None
+    ) -> None:
+        """Record that these Raft groups may have lost their last entries, or those from index ``first`` on.
 
         The mark persists until ``mark_repaired``.
 
@@ -266,7 +268,7 @@ class Log:
             for group in groups:
                 state = self._catalog.group(group)
                 if state.damaged_from is None:
-                    state.damaged_from, state.is_damage_logged = state.last + 1, True
+                    state.damaged_from, state.is_damage_logged = first or state.last + 1, True
                     markers.append(control_record(fmt.DAMAGED, group, state.damaged_from))
             if markers or on_durable is not None:
                 self._writer.enqueue(

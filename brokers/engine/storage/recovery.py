@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from brokers.engine.core.raft.records import METADATA_GROUP, GroupImage, HardState, Snapshot
+from brokers.engine.core.raft.records import GroupImage, HardState, Snapshot
 from brokers.engine.storage import copies
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.catalog import Catalog
@@ -187,7 +187,7 @@ def _scan_file(
             result = result._replace(end=seal_segment(disk, fd, path, result.end, salt))
     finally:
         disk.close(fd)
-    copies.append_copies(path, salt, missing_copies)
+    copies.append_copies(disk, path, salt, missing_copies, sync=True)
     return result
 
 
@@ -260,14 +260,13 @@ def _replay(
 def restore_essential_records(catalog: Catalog, repairer: Repairer, state: GroupLog) -> None:
     """Verify and repair the records that a node reads before it can ask its peers for copies.
 
-    These are the snapshot, the membership changes and the metadata after it. Without a local copy, the group counts
-    as damaged from that record on.
+    These are the snapshot and the membership changes after it. Without a local copy, the group counts as damaged
+    from that record on.
     """
     group, first = state.group, state.base[0] + 1
-    indexes = range(first, state.last + 1) if group == METADATA_GROUP else state.config_indexes
     with suppress(LookupError, DamagedRecord):  # Reading registers the damage.
         read_snapshot(catalog, group)
-    for index in indexes:
+    for index in state.config_indexes:
         with suppress(LookupError, DamagedRecord):
             if index >= first:
                 read_entries(catalog, group, index, index, 0)

@@ -16,7 +16,6 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from brokers.engine.storage import format as fmt
@@ -127,7 +126,7 @@ class SegmentRewriter:
     def _write_batch(self, fd: int, items: list[Item]) -> None:
         batch = frame_batch(items, self._size, self._salt)
         self._disk.write(fd, batch.buffers, self._size)
-        append_copies(self._files[0][0], self._salt, pack_batch_copies(batch))
+        append_copies(self._disk, self._files[0][0], self._salt, pack_batch_copies(batch), sync=False)
         for location in batch.placed_items:
             index_item(self._table, location)
         self._size = batch.end
@@ -187,10 +186,11 @@ class SegmentRewriter:
             # its segment's.
             for path, final_path in self._files:
                 self._disk.rename(path, final_path)
+            if self._copy_file.exists():
+                self._disk.rename(self._copy_file, copy_path(target.path))
+            else:  # A full disk has prevented the copies.
+                copy_path(target.path).unlink(missing_ok=True)
             self._disk.sync_folder(self._folder)
-            copy_path(target.path).unlink(missing_ok=True)
-            with suppress(FileNotFoundError):  # A full disk may have prevented the copies.
-                self._copy_file.rename(copy_path(target.path))
             target.path.with_suffix(SUSPECT_SUFFIX).unlink(missing_ok=True)
             with catalog.lock:
                 self._update_catalog()

@@ -101,6 +101,8 @@ class Writer:
         self._uncopied: list[Batch] = []
         """Synced batches that the segment's copy file lacks. They are collected, to save system calls."""
         self._copied_at = 0.0
+        self._sync_copies_at: float | None = None
+        """The time at which the copy file must be synced, or None if it is synced."""
         self._activate_segment(recovered.unfinished or self._create_segment())
         self.synced: Position = (self._segment.number, self._segment.size)
         """The position up to which the log is durable."""
@@ -169,6 +171,8 @@ class Writer:
                     self._commit(batch)
                 elif not self._is_sync_marked:
                     self._write_sync_mark()
+                elif self._sync_copies_at is not None:
+                    self._write_copies()
                 if self._catalog.needs_reclaim:
                     self._reclaim()
                 self._refill_reserve()
@@ -225,6 +229,8 @@ class Writer:
         """Return the seconds until an idle writer has background work, or None if it has none."""
         if not self._is_sync_marked:
             return self._settings.sync_mark_delay_s
+        if self._sync_copies_at is not None:
+            return max(0.0, self._sync_copies_at - time.monotonic())
         return self._settings.disk_full_retry_s if self._reserve.is_incomplete else None
 
     def _refill_reserve(self) -> None:
@@ -284,8 +290,11 @@ class Writer:
 
     def _write_copies(self) -> None:
         items = [item for batch in self._uncopied for item in pack_batch_copies(batch)]
-        append_copies(self._segment.path, self._segment.salt, items)
-        self._uncopied, self._copied_at = [], time.monotonic()
+        now = time.monotonic()
+        sync_at = self._sync_copies_at or now + self._settings.copy_sync_interval_s
+        append_copies(self._disk, self._segment.path, self._segment.salt, items, sync=now >= sync_at)
+        self._uncopied, self._copied_at = [], now
+        self._sync_copies_at = None if now >= sync_at else sync_at
 
     def _write_sync_mark(self) -> None:
         """Write an empty batch, which proves to recovery that all earlier batches were synced.
@@ -374,7 +383,7 @@ class Writer:
         segment = self._segment
         self._write_copies()
         segment.size = seal_segment(self._disk, self._handle.fd, segment.path, segment.size, segment.salt)
-        self._is_sealed = True
+        self._is_sealed, self._sync_copies_at = True, None
         # Write the index only after the segment is synced: recovery does not scan a segment with a valid
         # index.
         if write_sidecar(self._disk, self._folder, segment, self._table):

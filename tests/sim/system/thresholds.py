@@ -19,6 +19,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "LogSettings.segment_bytes": (256 * KIB, 16 * KIB, 32 * KIB, 64 * KIB),
         "LogSettings.cache_bytes": (64 * KIB, 1, 1, 4 * KIB, 4096 * KIB),
         "LogSettings.batch_bytes": (16384 * KIB, 4 * KIB),
+        "LogSettings.copy_sync_interval_s": (0.0, 0.0),
         "LogSettings.open_segments": (64, 1, 2),
         "Settings.max_append_bytes": (32 * KIB, 2 * KIB, 128 * KIB),
         "Settings.max_inflight_bytes": (256 * KIB, 128 * KIB),

@@ -61,6 +61,8 @@ from brokers.engine.core.raft.types import (
 
 MAX_TIE_BREAK_ROUNDS = 3
 """For this many rounds, competing pre-candidates yield to the better one. After that, any of them may proceed."""
+REBUILD_TERM_GAP = 1 << 24
+"""A log that is rebuilt outside Raft (a salvage) starts this many terms ahead. See ``Group.promotable``."""
 CONFIG_SCAN_BYTES = 4 << 20
 """Read size when scanning the log for configuration entries."""
 MAX_DEFERRED_ENTRY_BYTES = 16 << 10
@@ -237,8 +239,11 @@ class Group:
 
         It may not while it lacks entries that it knows are committed. Other members would normally reject it
         anyway. But a member that is catching up from the start of the log uses an outdated membership, and
-        could be elected by a former member that uses the same one.
+        could be elected by a former member that uses the same one. For the same reason, it may not once it has
+        seen the term of a rebuilt log that it does not have yet.
         """
+        if self.term - self.log.last_term > REBUILD_TERM_GAP // 2:
+            return False
         is_complete = not self.damaged and not self.installing and self.log.last >= self.required_index
         return is_complete and not self.is_abstaining and self.context.me in self.membership.voters
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP
+from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, UnreadableRecord
 from brokers.engine.core.raft.types import ChangeRefused, Membership, Status
 from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.cluster.peers import FORMAT, Peers
@@ -74,6 +74,8 @@ class Memberships:
         """True while a command of this node is pending. The desired state is rechecked afterward."""
         self._left_groups: set[object] = set()
         """The groups that this node left through commands that it has not reapplied since it started."""
+        self._unscanned: list[int] = []
+        """The indexes of damaged entries in which this node may have left further groups."""
 
     def scan_unapplied_log(self) -> None:
         """Find the groups that this node has left, in the unapplied part of the metadata log.
@@ -83,7 +85,19 @@ class Memberships:
         """
         replication = self._replication
         status = replication.multi.status(METADATA_GROUP)
-        for entry in replication.entries(METADATA_GROUP, status.applied + 1, status.last):
+        self._unscanned = list(range(status.applied + 1, status.last + 1))
+        self._scan()
+
+    def _scan(self) -> None:
+        indexes, self._unscanned = self._unscanned, []
+        for index in indexes:
+            try:
+                (entry,) = self._replication.log.read(METADATA_GROUP, index, index, 0)
+            except UnreadableRecord:
+                self._unscanned.append(index)
+                continue
+            except LookupError:
+                continue  # A leader has replaced the entry, or a snapshot covers it.
             match commands.decode_command(entry.payload) if entry.kind == KIND_DATA else None:
                 case {"op": "set_replicas", "group": group, "replicas": list(nodes)} if (
                     self._local.me.id not in nodes
@@ -97,7 +111,12 @@ class Memberships:
         form a majority of their own: later members that learn of the queue from a snapshot, or former members
         that reapply its declaration.
         """
-        if info.group in self._left_groups or info.group in self._metadata.state.relocated_groups:
+        self._scan()
+        if (
+            self._unscanned
+            or info.group in self._left_groups
+            or info.group in self._metadata.state.relocated_groups
+        ):
             return Membership.of([], [self._local.me.id])
         return Membership.of(info.replicas)
 

@@ -204,7 +204,10 @@ class Repairs(Api):
             return
         status = multi.status(group)
         # The state in memory is intact, so a new snapshot replaces a damaged one, and all earlier metadata.
-        if not status.damaged and any(fault.is_snapshot or group == METADATA_GROUP for fault in faults):
+        is_applied = group == METADATA_GROUP and self._replication.stalled_at(group) is None
+        if not status.damaged and any(
+            fault.is_snapshot or (is_applied and fault.index <= status.applied) for fault in faults
+        ):
             self._snapshots.take_now(group)
         # An entry that a majority never stored is not committed. A leader from that majority discards it.
         voters = set(status.membership.voters)
@@ -334,6 +337,9 @@ class Repairs(Api):
                     self._found_count = -1  # Examine the entry again as soon as it is applied.
                 elif fault.index == stalled_at or (multi.is_leader(group) and fault.index > status.commit):
                     needed.append(describe_lost_record(fault.index, None, head))
+                    if is_final and group == METADATA_GROUP:
+                        # A forced recovery restarts the node, and then continues from the entries before this one.
+                        self._log.mark_damaged([group], first=fault.index)
             elif replica is not None and (runs := unsettled_in_entry(replica.state, fault.index)):
                 # A replica that is still replaying its log may be about to settle the messages.
                 if group in self._losses or replica.leader or (status.leader and applied >= status.commit):

@@ -296,6 +296,8 @@ def test_an_outdated_node_holds_deliveries(
             key = broker.node.replies.address(connection.channels[1])
         with monkeypatch.context() as patch:
             patch.setattr(TopologyLease, "is_current", lambda self: False)
+            # The queue's leader continues, as if it were on another node.
+            patch.setattr(broker.node.queues, "has_outdated_settings", lambda group: False)
             patch.setattr(broker.node.replies, "_is_current", lambda: False)
             await publisher.call(m.ConfirmSelect())
             publisher.send(publish(1, routing_key=key))
