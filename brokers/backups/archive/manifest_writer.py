@@ -61,8 +61,12 @@ class ManifestWriter:
         """
         head = _identify(store, keys, name)
         paths = store.list_folder(name, "segments")
-        numbers = (int(path.removeprefix("segments/").partition(".")[0]) for path in reversed(paths))
-        loaded = next(filter(None, (load_segment(store, keys, name, number) for number in numbers)), None)
+        numbers = {int(path.removeprefix("segments/").partition(".")[0]) for path in paths}
+        if head is not None:
+            # A listing can be incomplete, and everything after the loaded segment is deleted below.
+            numbers.update(range(head.first, head.segment + 1))
+        segments = (load_segment(store, keys, name, number) for number in sorted(numbers, reverse=True))
+        loaded = next(filter(None, segments), None)
         if _identify(store, keys, name) != head:
             raise BackupError(f"archive {name} changed while it was opened; is another archiver running?")
         if loaded is None:

@@ -68,9 +68,9 @@ class ArchiveStore(Store):
         path = f"{self._folder(name)}/{folder}"
         try:
             self._files.invalidate_cache()
-            if not self._files.exists(path):
-                return []
-            entries = self._files.ls(path, detail=False)
+            entries = self._files.ls(path, detail=False)  # ``exists`` would turn any error into False
+        except FileNotFoundError:
+            return []
         except OSError as error:
             raise storage_error(f"cannot list {folder} of archive {name}", error) from error
         names = (f"{folder}/{entry.rstrip('/').rsplit('/', 1)[-1]}" for entry in entries)

@@ -621,3 +621,23 @@ def test_base_snapshot_that_finishes_in_its_first_round_is_used(
     harness.round()
     assert harness.round().complete == harness.clock.now
     harness.check()
+
+
+@pytest.mark.parametrize("listed_count", [0, 1])
+def test_incomplete_listing_does_not_discard_rounds(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, listed_count: int
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 2)
+    queue = harness.logs.declare("orders")
+    for number in range(5):
+        queue.publish(b"%d" % number)
+        harness.round()
+    list_folder = harness.store.list_folder
+
+    def list_incompletely(name: str, folder: str) -> list[str]:
+        return list_folder(name, folder)[: listed_count if folder == "segments" else None]
+
+    monkeypatch.setattr(harness.store, "list_folder", list_incompletely)
+    harness.restart()
+    assert not harness.round().gaps
+    harness.check()
