@@ -81,9 +81,14 @@ def advance(
         start = min((gap.start for gap in earlier), default=previous)
         current.append(Gap(start, None, _most_severe([reason, *(gap.reason for gap in earlier)]), key))
     for key, gap in opened.items():
-        is_continued = key in lagging or ALL_QUEUES in lagging
-        if not is_continued and (gap.reason != "lag" or moment - gap.start > MAX_STALENESS_S):
+        if key not in lagging and ALL_QUEUES not in lagging:
             closed.append(replace(gap, end=moment))
+    if opened and not lagging:
+        # A short lag needs no gap, because recovery can use the last round that archived all queues.
+        start = latest_covered(closed, previous)
+        recent = [gap for gap in closed if gap.overlaps(start, moment)]
+        if moment - start <= MAX_STALENESS_S and all(gap.reason == "lag" for gap in recent):
+            closed = [gap for gap in closed if gap not in recent]
     return (*_limit(closed), *current)
 
 

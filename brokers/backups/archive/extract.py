@@ -61,7 +61,11 @@ def extract(
 
     Raises BackupError if any archive data is corrupt; the backup then stays incomplete.
     """
-    store = Store()
+    store, cut = Store(), datetime.fromtimestamp(point.moment, UTC)
+    if backup.cut not in (None, cut):
+        raise BackupError(f"the gaps of archive {archive.name} changed during this recovery; start a new one")
+    backup.cut = cut
+    backup.save(update_fields=["cut"])
     done = backup.queues.filter(done=True).count()
     remaining = tracks[done:]
     frame_lists = yield from _with_progress(
@@ -137,6 +141,5 @@ def _finish_backup(
         definitions = {**definitions, "queues": queues}
     raw = json.dumps(definitions).encode()
     backup.definitions = asdict(put_file(store, keys, backup.name, DEFINITIONS_FILE, raw))
-    backup.cut = datetime.fromtimestamp(point.moment, UTC)
     backup.cluster_uid = point.cluster_id
     finish(backup, point.cluster_name, keys, store)

@@ -139,6 +139,14 @@ class ArchiveHead:
         moment = latest_covered(self.gaps, self.moment)
         return moment if self.earliest is not None and moment >= self.earliest else None
 
+    def needs_earlier_round(self, round_: Round) -> bool:
+        """Return whether recovery must skip ``round_``, because queues lag in it and no gap reports that.
+
+        Such a round lacks the messages that a consumer has moved from an archived queue to a lagging one.
+        """
+        moment = round_.moment
+        return bool(round_.behind) and not any(gap.overlaps(moment, moment) for gap in self.gaps)
+
 
 @dataclass(frozen=True, slots=True)
 class ArchiveSegment:

@@ -7,6 +7,7 @@ and never cached, so memory use does not grow with the queue length.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -116,18 +117,13 @@ class ArchiveReader:
                 f"archive {self.name} covers {start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S} UTC "
                 f"(Unix time {head.earliest:.3f} to {head.moment:.3f}), but {timestamp:.3f} was requested"
             )
-        segment = self._segment_at(timestamp)
+        segment, last_round = self._round_at(timestamp)
+        while head.needs_earlier_round(last_round):
+            segment, last_round = self._round_at(math.nextafter(last_round.moment, 0.0))
         tracks = read_carried_tracks(self._store, self._keys, segment)
-        last_round: Round | None = None
         for round_ in segment.rounds:
-            if round_.moment > timestamp:
-                break
-            apply_round(tracks, round_)
-            last_round = round_
-        if last_round is None:
-            raise BackupError(
-                f"archive {self.name} has no round before {timestamp:.3f} in segment {segment.number}"
-            )
+            if round_.number <= last_round.number:
+                apply_round(tracks, round_)
         return RecoveryPoint(
             last_round.moment,
             tracks,
@@ -227,8 +223,8 @@ class ArchiveReader:
             self._errors[number] = error
             return None
 
-    def _segment_at(self, timestamp: float) -> ArchiveSegment:
-        """Return the manifest segment that has the last round at or before ``timestamp``."""
+    def _round_at(self, timestamp: float) -> tuple[ArchiveSegment, Round]:
+        """Return the last round at or before ``timestamp``, and its manifest segment."""
         low, high = self.head.first, self.head.segment
         best = None
         while low <= high:
@@ -244,7 +240,7 @@ class ArchiveReader:
             raise BackupError(
                 f"archive {self.name} has lost the rounds up to {timestamp:.3f}{''.join(causes[:1])}"
             )
-        return best
+        return best, next(round_ for round_ in reversed(best.rounds) if round_.moment <= timestamp)
 
     def _is_continued(self, segment: ArchiveSegment) -> bool:
         """Return whether the round after the last one of ``segment``, if any, is intact."""

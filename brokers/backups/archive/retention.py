@@ -69,7 +69,8 @@ def _scan_segments(
         if (loaded := load_segment(store, keys, head.archive, number)) is None:
             continue
         segment, carry = loaded
-        if head.earliest is not None and segment.rounds and segment.rounds[0].moment <= since:
+        is_old = head.earliest is not None and segment.rounds and segment.rounds[0].moment <= since
+        if is_old and not head.needs_earlier_round(segment.rounds[0]):
             pivot, first = segment, number
             bases.clear()
             definitions.clear()

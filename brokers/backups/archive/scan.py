@@ -255,7 +255,11 @@ class Scan:
         for number in range(min(found), self._manifest.head.segment + 1):
             if current is not None and (loaded := self._load_segment(number)):
                 segment, carry = loaded
-                if segment.rounds and not current.affects(carry):
+                if (
+                    segment.rounds
+                    and not current.affects(carry)
+                    and not self._manifest.head.needs_earlier_round(segment.rounds[0])
+                ):
                     gaps.append(Gap(current.start, segment.rounds[0].moment, "damage"))
                     current = None
             if (damage := found.get(number)) is not None:

@@ -641,3 +641,29 @@ def test_incomplete_listing_does_not_discard_rounds(
     harness.restart()
     assert not harness.round().gaps
     harness.check()
+
+
+@pytest.mark.parametrize("segment_rounds", [1, 64])
+@pytest.mark.parametrize("lagging_rounds", [2, 8])
+def test_message_that_moves_to_a_lagging_queue_is_restored_or_in_a_gap(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, lagging_rounds: int, segment_rounds: int
+) -> None:
+    """Two queues lag in turn, each for one round of two seconds."""
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", segment_rounds)
+    source, target, _ = (harness.logs.declare(name) for name in ("source", "target", "other"))
+    source.publish(b"moves")
+    harness.round()
+    target.publish(b"moves")
+    source.settle(0)
+    moved_at = harness.clock.now + 2
+    for lagging in [{"target"}, {"other"}] * (lagging_rounds // 2) + [set()]:
+        harness.logs.leaderless = lagging
+        harness.clock.now -= 8
+        harness.round()
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    if lagging_rounds == 2:
+        assert not reader.head.gaps
+        assert recover_contents(reader, moved_at + 2) == recover_contents(reader, moved_at)
+        assert recover_contents(reader, moved_at)["source"] == [b"moves"]
+    else:
+        assert reader.point_at(moved_at).gaps_of([("/", "target")])
