@@ -53,7 +53,7 @@ def chunk_path(number: int, last: int | None = None) -> str:
 def read_frame(
     store: ArchiveStore, keys: Keys, archive: str, chunk: str, frame: Frame, *, encrypted: bool
 ) -> Iterator[Entry]:
-    """Yield the log entries of one stored batch (frame). Raises BackupError if they do not match the manifest."""
+    """Read one stored batch (frame), and decode its entries on demand. Raises BackupError if they are corrupt."""
     description = (
         f"entries {frame.first} to {frame.last} of group {frame.group} in {chunk} of archive {archive}"
     )
@@ -62,7 +62,10 @@ def read_frame(
         raise BackupError(f"{description} are corrupt or were modified: SHA-256 mismatch")
     if encrypted:
         packed = keys.decrypt(packed, _associated_data(archive, frame.group, frame.first, frame.last))
-    raw = decompress(packed, description, frame.raw)
+    return _decode_frame(decompress(packed, description, frame.raw), frame, description)
+
+
+def _decode_frame(raw: bytes, frame: Frame, description: str) -> Iterator[Entry]:
     expected_index = frame.first
     try:
         for entry in decode_entries(raw, frame.group):

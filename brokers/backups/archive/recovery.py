@@ -89,6 +89,8 @@ class ArchiveReader:
         self._store = store
         self._keys = keys
         self._errors: dict[int, BackupError] = {}
+        self._merged: dict[str, tuple[str, Frame]] = {}
+        """The new locations of frames that have moved since the head was read, by their digest."""
         last = next(
             filter(None, map(self._read_segment, range(self.head.segment, self.head.first - 1, -1))), None
         )
@@ -210,8 +212,21 @@ class ArchiveReader:
         return RecoveredQueue(self.entries, state, start, reader, frames)
 
     def entries(self, chunk: str, frame: Frame) -> Iterator[Entry]:
-        """Yield one stored batch of log entries. Raises BackupError if they do not match the manifest."""
-        yield from read_frame(self._store, self._keys, self.name, chunk, frame, encrypted=self.encrypted)
+        """Return one stored batch of log entries. Raises BackupError if they do not match the manifest."""
+        chunk, frame = self._merged.get(frame.sha256, (chunk, frame))
+        try:
+            return self._read_frame(chunk, frame)
+        except BackupError:
+            # When the archiver closes the segment that was open, it merges its chunk files and deletes them.
+            segment = self._read_segment(self.head.segment)
+            rounds = () if segment is None else segment.rounds
+            self._merged = {item.sha256: (round_.chunk, item) for round_ in rounds for item in round_.frames}
+            if self._merged.get(frame.sha256, (chunk, frame)) == (chunk, frame):
+                raise
+        return self._read_frame(*self._merged[frame.sha256])
+
+    def _read_frame(self, chunk: str, frame: Frame) -> Iterator[Entry]:
+        return read_frame(self._store, self._keys, self.name, chunk, frame, encrypted=self.encrypted)
 
     def _read_segment(self, number: int) -> ArchiveSegment | None:
         """Return a segment, or None if it is missing or corrupt. ``_errors`` then has the reason."""

@@ -22,7 +22,7 @@ from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
-from tests.recovery import Contents, recover_contents
+from tests.recovery import Contents, recover_contents, run_generator
 
 ARCHIVE_NAME = "archive-local-test"
 HOUR_S = 3600.0
@@ -667,3 +667,20 @@ def test_message_that_moves_to_a_lagging_queue_is_restored_or_in_a_gap(
         assert recover_contents(reader, moved_at)["source"] == [b"moves"]
     else:
         assert reader.point_at(moved_at).gaps_of([("/", "target")])
+
+
+def test_recovery_continues_after_its_chunks_are_merged(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 4)
+    queue = harness.logs.declare("orders")
+    for number in range(3):
+        queue.publish(b"%d" % number)
+        harness.round()
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    point = reader.point_at(harness.clock.now)
+    frames = run_generator(reader.locate_frames(point, point.queues))
+    queue.publish(b"later")
+    harness.round()
+    recovered = run_generator(reader.recover_queue(point.queues[0], frames[queue.group]))
+    assert [block.data[-1:] for block in recovered.blocks()] == [b"0", b"1", b"2"]
