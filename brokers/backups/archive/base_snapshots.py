@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import secrets
 import time
+from array import array
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
@@ -36,6 +37,8 @@ class BaseSnapshotJob:
     segment: int
     archived_index: int
     boots: Mapping[str, str]
+    archived_checksums: array[int] = field(default_factory=lambda: array("I"), repr=False)
+    """The checksums of the archived log from ``archived_index`` on. Empty if the queue starts with this snapshot."""
     checksum: int = 0
     folder: str = ""
     index: int | None = None
@@ -48,6 +51,17 @@ class BaseSnapshotJob:
     def is_finished(self) -> bool:
         """Whether the job has stopped writing, successfully or not."""
         return self.task is not None and self.task.done()
+
+    def record_checksum(self, index: int, checksum: int) -> None:
+        """Record the checksum of the archived log at ``index``, if the snapshot can be at that index."""
+        is_next = index == self.archived_index + len(self.archived_checksums)
+        if is_next and (self.index is None or index <= self.index):
+            self.archived_checksums.append(checksum)
+
+    def matches_archived_log(self, index: int) -> bool:
+        """Return whether the snapshot, which is at ``index``, has the same history as the archived log."""
+        checksums = self.archived_checksums
+        return not checksums or checksums[index - self.archived_index] == self.checksum
 
     def raise_if_crashed(self) -> None:
         """Re-raise any unexpected exception from the worker thread."""

@@ -17,7 +17,6 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import reduce
 from typing import Final
 
 from brokers.adapters.entries import decode_entries, extend_checksum
@@ -294,6 +293,7 @@ class Archiver:
             [q for group, q in queues.items() if group not in existing], heads, manifest
         )
         tracks = existing | {item.group: Track.from_start(item, number) for item in started}
+        self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
         chunk = RoundFile.empty(self._name, self._keys)
         # The groups that this round archives completely, and the index up to which their settlements apply.
         cuts: dict[int, int] = {}
@@ -310,8 +310,6 @@ class Archiver:
         ]
         bases += self._collect_snapshots(cuts)
         with_base = {base.group for base in bases}
-        without_new_base = {group: track for group, track in existing.items() if group not in with_base}
-        self._schedule_snapshots(queues, without_new_base, manifest, moment - settings.snapshot_interval_s)
         behind = {
             group for group in queues if group not in cuts or not (group in with_base or tracks[group].base)
         }
@@ -355,11 +353,14 @@ class Archiver:
         """Add the new log entries up to ``MAX_ROUND_BYTES``. Return whether the log then equals the leader's."""
         group, end, checksum = track.group, track.end, track.checksum
         nodes = sorted(queue.nodes, key=lambda node: (node == head.node, (hash(node) ^ group) & 1, node))
-        frames = self._reader.frames(group, nodes, end + 1, head.index)
+        frames, job = self._reader.frames(group, nodes, end + 1, head.index), self._jobs.get(group)
         try:
             while chunk.raw_bytes < MAX_ROUND_BYTES and (frame := next(frames, None)) is not None:
                 raw, first, end = frame
-                checksum = reduce(extend_checksum, decode_entries(raw, group), checksum)
+                for entry in decode_entries(raw, group):
+                    checksum = extend_checksum(checksum, entry)
+                    if job is not None:
+                        job.record_checksum(entry.index, checksum)
                 chunk.add(group, first, end, raw, checksum)
                 self._unreadable_since.pop(group, None)
         except ClusterError as error:
@@ -391,11 +392,12 @@ class Archiver:
                 continue
             del self._jobs[group]
             job.raise_if_crashed()
-            if job.base is not None:
+            if job.base is not None and job.matches_archived_log(job.base.index):
                 completed.append(job.base)
                 continue
+            reason = job.error or "the replica has another history than the archived log"
             logger.warning(
-                "base snapshot of queue %r in vhost %r failed: %s", job.queue.name, job.queue.vhost, job.error
+                "base snapshot of queue %r in vhost %r failed: %s", job.queue.name, job.queue.vhost, reason
             )
             self._retry_at[group] = time.monotonic() + SNAPSHOT_RETRY_DELAY_S
         return completed
@@ -411,13 +413,18 @@ class Archiver:
         for group, track in tracks.items():
             newest = track.base
             if newest is None or (newest.made <= stale_before and track.end > newest.index):
-                self._start_snapshot(queues[group], manifest, track.end)
+                self._start_snapshot(queues[group], manifest, track.end, track.checksum)
 
-    def _start_snapshot(self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int) -> None:
+    def _start_snapshot(
+        self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int, checksum: int | None = None
+    ) -> None:
+        """Start a snapshot at ``min_index`` or later. ``checksum`` is that of the archived log at that index."""
         if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
             return
         segment, boots = manifest.segment.number, self._reader.boots
-        self._jobs[queue.group] = self._snapshot_writer.start(queue, segment, min_index, boots)
+        job = self._jobs[queue.group] = self._snapshot_writer.start(queue, segment, min_index, boots)
+        if checksum is not None:
+            job.record_checksum(min_index, checksum)
 
     def _cancel_snapshot(self, group: int) -> None:
         job = self._jobs.pop(group, None)

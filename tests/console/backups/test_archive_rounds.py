@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from brokers.adapters.entries import QueueState
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.backups.archive import base_snapshots, chunks, log_reader, manifest_writer, scan, writer
 from brokers.backups.archive.manifest import create_archive
@@ -684,3 +685,22 @@ def test_recovery_continues_after_its_chunks_are_merged(
     harness.round()
     recovered = run_generator(reader.recover_queue(point.queues[0], frames[queue.group]))
     assert [block.data[-1:] for block in recovered.blocks()] == [b"0", b"1", b"2"]
+
+
+def test_base_snapshot_with_another_history_is_not_used(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.settings = replace(ARCHIVE_SETTINGS, snapshot_interval_s=30.0)
+    queue, open_snapshot = harness.logs.declare("orders"), harness.logs.open_snapshot
+
+    def open_divergent_replica(node: str, group: int, index: int) -> Any:
+        snapshot = open_snapshot(node, group, index)
+        state = QueueState.load(snapshot.state)
+        state.checksum ^= 1
+        return replace(snapshot, state=state.dump())
+
+    monkeypatch.setattr(harness.logs, "open_snapshot", open_divergent_replica)
+    for number in range(8):
+        queue.publish(b"%d" % number)
+        assert harness.round().complete == harness.clock.now
+    harness.check()
