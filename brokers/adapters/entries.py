@@ -11,10 +11,15 @@ from brokers.engine.core.messages.blocks import (
     MessageBlock,
     decode_entries,
     encode_entry,
-    extend_checksum,
     find_complete_entries,
 )
-from brokers.engine.core.queue.entries import MOVE, PUBLISH_KINDS, EntryMessages, split_messages
+from brokers.engine.core.queue.entries import (
+    MOVE,
+    PUBLISH_KINDS,
+    EntryMessages,
+    extend_checksum,
+    split_messages,
+)
 from brokers.engine.core.queue.gate_record import export_pause
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry

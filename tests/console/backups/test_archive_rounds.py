@@ -346,7 +346,7 @@ def test_rollback_starts_a_new_timeline(
     fill("orders", b"old", 2)
     harness.round()
     harness.logs.queues, harness.logs.topology, harness.logs.boot = {}, 1, "second"
-    fill(name, b"new", count)
+    fill(name, b"newer", count)
     if is_archiver_restarted:
         harness.restart()
     harness.round()

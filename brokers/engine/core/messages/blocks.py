@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
-from zlib import crc32
 
 from brokers.engine.core.raft.records import Entry
 
@@ -132,19 +131,6 @@ MAX_ENTRY_BYTES = 512 << 20
 def encode_entry(entry: Entry) -> bytes:
     """Serialize a log entry in the archive format."""
     return _ENTRY_HEADER.pack(entry.index, entry.term, entry.kind, len(entry.payload)) + entry.payload
-
-
-CHECKSUMMED_PAYLOAD_BYTES = 1024
-"""A publish starts with its time, its sender and its batch number, so the start of a payload identifies it."""
-
-
-def extend_checksum(checksum: int, entry: Entry) -> int:
-    """Return the checksum of a log that ends with ``entry``, given the ``checksum`` of all earlier entries.
-
-    It identifies a history. Index and term do not, because both are used again after a rollback of the data.
-    """
-    header = _ENTRY_HEADER.pack(entry.index, entry.term, entry.kind, len(entry.payload))
-    return crc32(entry.payload[:CHECKSUMMED_PAYLOAD_BYTES], crc32(header, checksum))
 
 
 def decode_entries(data: bytes, group: int) -> Iterator[Entry]:

@@ -12,6 +12,9 @@ from io import SEEK_END, BytesIO
 from itertools import chain
 from struct import Struct, pack, unpack_from
 from typing import NamedTuple, cast
+from zlib import crc32
+
+from brokers.engine.core.raft.records import KIND_DATA, Entry
 
 PUBLISH, SETTLE, RETURN, WATERMARK, DEAD, RETRY, JOURNAL, MOVE, CLOSE, KEYED, DELAYED_RETURN = range(1, 12)
 LOST = 0
@@ -36,6 +39,7 @@ _watermark = Struct(">BQ")
 _message = Struct(">HI")
 _key = Struct(">I16sQQQ")
 _count = Struct(">I")
+_identity = Struct(">QQB")
 
 MESSAGE_PREFIX = _message.size
 MAX_DELIVERY_LIMIT = 2**31 - 1
@@ -411,3 +415,18 @@ def decode_retry(payload: bytes) -> tuple[int, list[Run]]:
 def decode_watermark(payload: bytes) -> int:
     position: int = _watermark.unpack_from(payload)[1]
     return position
+
+
+def extend_checksum(checksum: int, entry: Entry) -> int:
+    """Return the checksum of a log that ends with ``entry``, given the ``checksum`` of all earlier entries.
+
+    It identifies a history. Index and term do not, because both are used again after a rollback of the data.
+    It covers only the bytes that a stand-in has too (see ``salvage``), so all replicas compute the same value.
+    """
+    payload = entry.payload
+    if entry.kind == KIND_DATA:
+        if payload[0] in PUBLISH_KINDS:
+            payload = payload[1:TABLE_OFFSET]  # The time, the sender and the batch number identify it.
+        elif payload[0] in (MOVE, JOURNAL, WATERMARK):
+            payload = b""
+    return crc32(payload, crc32(_identity.pack(entry.index, entry.term, entry.kind), checksum))

@@ -156,7 +156,7 @@ class QueueState:
     def __init__(self) -> None:
         self.applied = 0
         self.checksum = 0
-        """Identifies the log up to ``applied`` for the archiver. See ``blocks.extend_checksum``."""
+        """Identifies the log up to ``applied`` for the archiver. See ``entries.extend_checksum``."""
         self.next_position = 0
         self.settled = IntervalSet()
         self.messages = 0

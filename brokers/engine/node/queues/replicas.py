@@ -12,7 +12,6 @@ from typing import Protocol
 
 from brokers.engine.control.rows import LeaderChange
 from brokers.engine.core.memory import CachePool
-from brokers.engine.core.messages.blocks import extend_checksum
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.queue.entries import (
     JOURNAL,
@@ -22,6 +21,7 @@ from brokers.engine.core.queue.entries import (
     EntryLost,
     EntryMessages,
     SettleOutcome,
+    extend_checksum,
 )
 from brokers.engine.core.queue.journal import JournalApplied
 from brokers.engine.core.queue.settings import QueueSettings

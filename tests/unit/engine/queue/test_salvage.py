@@ -86,3 +86,11 @@ def test_without_a_state_all_intact_messages_are_kept() -> None:
 def test_a_tombstone_cannot_be_applied() -> None:
     with pytest.raises(entries.EntryLost):
         QueueState().apply(1, salvage.build_tombstone(1, 1, 1, 50).payload)
+
+
+@pytest.mark.parametrize("kind", entries.BULK_KINDS)
+def test_a_stand_in_has_the_checksum_of_the_lost_entry(kind: int) -> None:
+    lost = Entry(1, 2, 1, KIND_DATA, bytes([kind]) + LOG[2][1:])
+    payload = salvage.build_stand_in(lost.payload[: entries.TABLE_OFFSET])
+    assert payload is not None
+    assert entries.extend_checksum(9, lost._replace(payload=payload)) == entries.extend_checksum(9, lost)
