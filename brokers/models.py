@@ -485,7 +485,8 @@ class Archive(models.Model):
         """The archive lag in seconds: the time span of data that would be lost in a failure now."""
         if self.complete is None:
             return None
-        return max(0.0, (timezone.now() - self.complete).total_seconds())
+        # A time in the future results from a wrong clock, and must not hide a stalled archiver.
+        return abs((timezone.now() - self.complete).total_seconds())
 
 
 class DeletedQueue(models.Model):

@@ -19,12 +19,13 @@ MAX_CLOSED_GAPS: Final = 200
 Key = tuple[str, ...]
 """The ``SourceKey`` of a queue."""
 ALL_QUEUES: Final[Key] = ()
-Reason = Literal["lag", "outage", "restart", "timeline", "damage"]
+Reason = Literal["lag", "outage", "restart", "timeline", "clock", "damage"]
 REASON_LABELS: Final[Mapping[Reason, str]] = {
     "lag": gettext_noop("the log could not be read"),
     "outage": gettext_noop("archiving was interrupted"),
     "restart": gettext_noop("a new base snapshot was needed"),
     "timeline": gettext_noop("the cluster's history changed, and a new timeline started"),
+    "clock": gettext_noop("the archiver's clock was set back"),
     "damage": gettext_noop("archive files are missing or corrupt"),
 }
 """In ascending order of severity."""

@@ -135,7 +135,7 @@ class ManifestWriter:
         write_head(self._store, self._keys, head)
 
     def add_gaps(self, gaps: Sequence[Gap]) -> None:
-        """Record damage to earlier rounds, unless it was recorded before the archiver restarted."""
+        """Record gaps in earlier rounds, unless they were recorded before the archiver restarted."""
         self.update_head(replace(self.head, gaps=tuple(dict.fromkeys((*self.head.gaps, *gaps)))))
 
     def restart(self, groups: Collection[int], damaged_since: float) -> None:

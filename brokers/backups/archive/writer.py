@@ -25,7 +25,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.logs import METADATA_GROUP, LoggedQueue, LogHead, TopologySnapshot
 from brokers.backups.archive.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
 from brokers.backups.archive.chunks import RoundFile, chunk_path
-from brokers.backups.archive.coverage import ALL_QUEUES, Gap, Key, Reason
+from brokers.backups.archive.coverage import ALL_QUEUES, MAX_STALENESS_S, Gap, Key, Reason
 from brokers.backups.archive.log_reader import EntryCompacted, LogReader
 from brokers.backups.archive.manifest import BaseSnapshot, Round, TrackStart
 from brokers.backups.archive.manifest_writer import ManifestWriter
@@ -166,8 +166,7 @@ class Archiver:
         return status
 
     def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> ArchiveStatus:
-        # The times of the rounds must ascend even if the clock is set back.
-        moment = max(math.floor(time.time() * 1000) / 1000, round(manifest.head.moment + 0.001, 3))
+        moment = _next_moment(manifest)
         read_indexes = {group: track.end for group, track in manifest.tracks.queues.items()}
         declared, first_heads = self._poll_topology(read_indexes)
         boots = self._reader.boots
@@ -453,6 +452,18 @@ class Archiver:
             return None
         raw = json.dumps(declared.definitions).encode()
         return put_file(self._store, self._keys, self._name, f"definitions/{number:010}.json.zst", raw)
+
+
+def _next_moment(manifest: ManifestWriter) -> float:
+    """Return the time of the next round. Times must ascend, so those that the clock repeats become a gap."""
+    now, head = math.floor(time.time() * 1000) / 1000, manifest.head
+    is_recorded = any(gap.reason == "clock" and gap.overlaps(now, now) for gap in head.gaps)
+    if head.moment - now > MAX_STALENESS_S and not is_recorded:
+        logger.error(
+            "the clock is %.0f s behind the last round of archive %s", head.moment - now, head.archive
+        )
+        manifest.add_gaps([Gap(now - MAX_STALENESS_S, head.moment, "clock")])
+    return max(now, round(head.moment + 0.001, 3))
 
 
 def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | Track) -> bool:

@@ -704,3 +704,16 @@ def test_base_snapshot_with_another_history_is_not_used(
         queue.publish(b"%d" % number)
         assert harness.round().complete == harness.clock.now
     harness.check()
+
+
+def test_times_that_the_clock_repeats_are_a_gap(harness: ArchiverHarness) -> None:
+    queue = harness.logs.declare("orders")
+    for _ in range(10):
+        harness.round()
+    harness.clock.now -= 70
+    queue.publish(b"a")
+    status = [harness.round() for _ in range(3)][-1]
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    assert [gap.reason for gap in reader.point_at(harness.clock.now).gaps] == ["clock"]
+    assert status.complete is not None
+    assert recover_contents(reader, status.complete) == {"orders": [b"a"]}
