@@ -38,7 +38,7 @@ class BaseSnapshotJob:
     archived_index: int
     boots: Mapping[str, str]
     archived_checksums: array[int] = field(default_factory=lambda: array("I"), repr=False)
-    """The checksums of the archived log from ``archived_index`` on. Empty if the queue starts with this snapshot."""
+    """The checksums of the archived log from ``archived_index`` on. Empty if the snapshot starts the track."""
     checksum: int = 0
     folder: str = ""
     index: int | None = None

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from brokers.engine.control.params import Params, number
 from brokers.engine.control.protocol import bad_params, conflict, not_found
 from brokers.engine.core.messages.blocks import encode_entry
+from brokers.engine.core.queue.salvage import is_tombstone
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.management.backup import HOLD_DURATION_S, MAX_CHUNK_BYTES, catch_up
 from brokers.engine.management.definitions import export
@@ -129,7 +130,7 @@ class ArchiveApi(Api):
 
         Return ``data`` (base64) and the cursor for the next call: ``at`` (an index, greater than ``last`` at
         the end) and ``skip``. Raise ``not-found``, naming the first available index, if ``first`` was
-        compacted.
+        compacted. An entry that disk damage has destroyed is ``not-found`` too.
         """
         group = number(params, "group", low=1)
         first, last = number(params, "first", low=1), number(params, "last", low=0)
@@ -150,6 +151,8 @@ class ArchiveApi(Api):
                     f"{first_available}"
                 ) from None
             for entry in entries:
+                if is_tombstone(entry):
+                    raise not_found(f"{self._local.me.name} has lost entry {entry.index} of group {group}")
                 raw = encode_entry(entry)
                 piece = raw[skip : skip + limit - size]
                 parts.append(piece)
@@ -171,7 +174,7 @@ class ArchiveApi(Api):
         replica = self._replica(group)
         index = number(params, "index", 0, low=0)
         await catch_up(self._local.me.name, lambda: replica.state.applied >= index)
-        state = replica.state
+        state = self._replica(group).state  # Catching up may have fenced the replica.
         # Hold before dumping: the state is useless to the archiver if its messages are no longer retained.
         replica.hold(state.settled.floor, self._scheduler.now() + HOLD_DURATION_S)
         dump = zlib.compress(state.dump(), 1)
@@ -191,6 +194,8 @@ class ArchiveApi(Api):
         replica = self._queues.replicas.get(group)
         if replica is None:
             raise not_found(f"{self._local.me.name} has no replica of group {group}")
+        if group in self._queues.fences.local:  # Its state may be half changed, and it may never catch up.
+            raise conflict(f"the replica of group {group} on {self._local.me.name} is fenced")
         return replica
 
     def _node_names(self, nodes: tuple[int, ...]) -> list[str]:
