@@ -163,7 +163,8 @@ class BackupApi(Api):
         ends = []
         for info in self._named_queues(params):
             replica = self._replica(info)
-            if replica.leader is None:
+            # A deposed leader lacks the messages that its successor has confirmed.
+            if not self._queues.confirm_leadership(replica):
                 raise conflict(
                     coded_text(TextCode.NO_LONGER_LEADER, node=self._local.me.name, name=repr(info.name))
                 )
@@ -198,6 +199,9 @@ class BackupApi(Api):
         if not requested:
             return {"data": b"", "done": True, "at": 0, "skip": 0, "gone": 0}
         await catch_up(self._local.me.name, lambda: replica.state.next_position >= requested[-1][1])
+        # A salvage gives the messages new positions. The old ones must not count as settled.
+        if requested[0][0] < replica.state.next_position - replica.state.published:
+            raise not_found(f"queue {info.name!r} was salvaged during the backup; create a new backup")
         replica.hold(requested[0][0], self._scheduler.now() + HOLD_DURATION_S)
         first_retained = replica.state.kept
         old_runs = [run for run in requested if run[0] < first_retained]

@@ -11,6 +11,8 @@ import pytest
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.messages.blocks import BlockReader
 from brokers.engine.core.queue.entries import split_messages
+from brokers.engine.core.queue.salvage import continue_at
+from brokers.engine.core.queue.state import QueueState
 from brokers.engine.management.backup import HOLD_DURATION_S, BackupApi
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.session.test_mover import Queue, Replica, run_traffic
@@ -28,7 +30,9 @@ class Source:
         self._methods = assemble(
             BackupApi,
             metadata=SimpleNamespace(state=SimpleNamespace(vhosts={"/": vhost})),
-            queues=SimpleNamespace(replicas={5: replica}, fences=SimpleNamespace(local={})),
+            queues=SimpleNamespace(
+                replicas={5: replica}, fences=SimpleNamespace(local={}), confirm_leadership=lambda _: False
+            ),
             scheduler=SimpleNamespace(now=lambda: replica.time),
             local=SimpleNamespace(me=SimpleNamespace(name="node1")),
         ).methods
@@ -104,3 +108,19 @@ def test_released_messages_are_counted_once(queue: Queue) -> None:
         skip, done = answer["skip"], answer["done"]
         runs = ranges_from(runs, answer["at"])
     assert gone == 3
+
+
+def test_salvaged_messages_do_not_count_as_settled(queue: Queue) -> None:
+    """They are still in the queue, at new positions."""
+    source = Source(queue.replicas[0])
+    runs, end = source.open(), source.replica.state.next_position
+    source.replica.state = QueueState()
+    continue_at(source.replica.state, end)
+    with pytest.raises(ControlError, match="was salvaged"):
+        source.read(runs, 0)
+
+
+def test_leader_that_may_be_deposed_reports_no_end_position(queue: Queue) -> None:
+    queue.replicas[0].leader = cast("Any", object())
+    with pytest.raises(ControlError, match="leader"):
+        Source(queue.replicas[0]).call("backup_end", queues=[["/", "q"]])
