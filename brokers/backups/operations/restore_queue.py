@@ -13,6 +13,7 @@ from brokers import models
 from brokers.adapters.definition_items import policies_in
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.queue_behavior import behavior_of, merged_definition
+from brokers.backups.archive.coverage import MAX_STALENESS_S, Gap
 from brokers.backups.archive.queue_index import Track
 from brokers.backups.archive.recovered_queue import RecoveredQueue
 from brokers.backups.archive.recovery import ArchiveReader, RecoveryPoint
@@ -84,7 +85,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
     ) -> Plan[RestoreQueueParameters]:
-        params = _with_archive(row, params)
+        params, outages = _with_archive(row, params)
         existing = {queue.key: queue for queue in cluster.snapshot().queues}
         successor = existing.get((params.vhost, params.name))
         if successor is not None and not successor.replicated:
@@ -118,7 +119,8 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             *recovery_warnings(row, source.archive, point, is_whole_cluster=False),
             *target_warnings([source.saved], NO_RENAMING, existing),
         )
-        return Plan(lines, warnings, {"at": point.moment}, params, risks=gap_risks(point, [source.track.key]))
+        risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.track.key)])
+        return Plan(lines, warnings, {"at": point.moment}, params, risks=risks)
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
@@ -176,8 +178,11 @@ def _restore_cursor(cursor: Mapping[str, Any]) -> dict[str, Any]:
     return dict(cursor.get("restore", {}))
 
 
-def _with_archive(row: models.Cluster, params: RestoreQueueParameters) -> RestoreQueueParameters:
-    """Choose the archive and the default point in time."""
+def _with_archive(
+    row: models.Cluster, params: RestoreQueueParameters
+) -> tuple[RestoreQueueParameters, list[Gap]]:
+    """Choose the archive and the default point in time. Also return any outage between that and the deletion."""
+    outages = []
     deletion = row.deleted_queues().filter(vhost=params.vhost, name=params.name).first()
     archive = row.archives.first() if deletion is None else deletion.archive
     if archive is None:
@@ -189,7 +194,9 @@ def _with_archive(row: models.Cluster, params: RestoreQueueParameters) -> Restor
                 % queue_name(params.vhost, params.name)
             )
         params = params.replace(at=deletion.last_archived)
-    return params.replace(archive=archive.name, store=archive.store)
+        if (noticed_at := deletion.deleted.timestamp()) - deletion.last_archived > MAX_STALENESS_S:
+            outages.append(Gap(deletion.last_archived, noticed_at, "outage"))
+    return params.replace(archive=archive.name, store=archive.store), outages
 
 
 class _ArchivedQueue:

@@ -23,6 +23,7 @@ from brokers.backups.archive.queue_index import Track, Tracks
 from brokers.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.archive.writer import ArchiveStatus
+from brokers.backups.operations import restore_queue
 from brokers.backups.operations.backup import Recovery
 from brokers.management.common import ClusterCommand
 from brokers.models import Archive, Backup, Cluster, Operation
@@ -306,6 +307,24 @@ def test_time_in_an_outage_is_refused_unless_the_risk_is_accepted(
     call_command("archive", "status")
     assert "all queues: archiving was interrupted" in capsys.readouterr().out
     assert "archiving was interrupted" in viewer.get(BACKUPS_URL).content.decode()
+
+
+def test_restoring_a_queue_that_was_deleted_in_an_outage_is_a_risk(
+    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            writer, "time", SimpleNamespace(time=lambda: time.time() - 300, monotonic=time.monotonic)
+        )
+        create_archive(row)
+    logs.queues["orders"].publish(b"during the outage")
+    logs.delete("orders")
+    create_archive(row)
+    monkeypatch.setattr(restore_queue._ArchivedQueue, "definitions", lambda *_: SimpleNamespace(lines=tuple))
+    monkeypatch.setattr(restore_queue.RestoreQueue, "transfers", lambda *_: ())
+    kind = restore_queue.RestoreQueue()
+    plan = kind.plan(row, row.adapter(), kind.load({"vhost": "/", "name": "orders"}))
+    assert "archiving was interrupted" in plan.refusal
 
 
 def test_restore_finds_an_archive_in_its_own_store_by_name(
