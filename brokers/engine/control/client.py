@@ -76,7 +76,7 @@ IDEMPOTENT_METHODS: Final = frozenset(
     }
 )
 """Methods that are retried on another node after a failure. Retrying any other could execute it twice."""
-READ_ONLY_METHODS: Final = IDEMPOTENT_METHODS | {
+READ_ONLY_METHODS: Final = (IDEMPOTENT_METHODS - {"start_disk_scan", "salvage_plan"}) | {
     *("cluster_info", "digest", "node_usage", "drain_status", "balance", "reports", "waiting", "trace"),
     *("list_users", "list_permissions", "list_topic_permissions", "list_vhosts", "list_definitions"),
     *("policies", "queue_settings", "exchange", "find_exchanges", "find_bindings", "check_vhost"),

@@ -72,6 +72,7 @@ def test_every_change_of_a_replaced_console_is_refused(run: Run, tmp_path: Path)
         console_host.ensure_token(tmp_path)
         await broker.call("set_console_host", host="10.0.0.2", token="new")
         assert broker.node.calls.methods.keys() >= READ_ONLY_METHODS
+        assert READ_ONLY_METHODS.isdisjoint({"start_disk_scan", "salvage_plan"})
         for method in broker.node.calls.methods.keys() - READ_ONLY_METHODS:
             with pytest.raises(ControlError, match=r"replaced by the one on 10\.0\.0\.2") as error:
                 await broker.call(method, **console_host.with_token(tmp_path, method, {}))
