@@ -478,7 +478,10 @@ async def _buckets(replica: QueueReplica) -> list[Row]:
     first, end = oldest_position(state), state.next_position
     if first >= end:
         return []
-    started_at, ended_at = stamp_at(replica, first), stamp_at(replica, end - 1) + 1
+    try:
+        started_at, ended_at = stamp_at(replica, first), stamp_at(replica, end - 1) + 1
+    except EntryLost:
+        return []  # The chart has no time range. The other messages can still be searched.
     step = max(1.0, (ended_at - started_at) / TIMELINE_BUCKETS)
     buckets = []
     low = first

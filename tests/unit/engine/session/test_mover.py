@@ -11,11 +11,11 @@ from brokers.engine.control.history_filter import HistoryFilter
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.engine.core.memory import CachePool
 from brokers.engine.core.queue import entries, retention
-from brokers.engine.core.queue.entries import SettleOutcome, split_messages
+from brokers.engine.core.queue.entries import EntryLost, SettleOutcome, split_messages
 from brokers.engine.core.queue.state import QueueState, Rewritten
 from brokers.engine.core.session import mover
 from brokers.engine.core.session.mover import MAX_ENTRIES_PER_ITERATION, LogCompactor
-from brokers.engine.management.history import HistoryScan
+from brokers.engine.management.history import HistoryScan, _buckets
 from brokers.engine.node.queues.replicas import QueueReplica
 from brokers.engine.node.queues.scrub import replicated_state
 
@@ -335,3 +335,13 @@ def test_move_that_omits_an_unsettled_message_is_rejected() -> None:
         assert queue.propose(payload) == Rewritten(is_accepted=False)
     queue.snapshot()
     queue.check()
+
+
+def test_history_has_no_timeline_if_its_first_entry_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    def load_tombstone(index: int) -> bytes:
+        raise EntryLost(index)
+
+    queue = Queue()
+    queue.publish(1)
+    monkeypatch.setattr(queue.replicas[1], "_load", load_tombstone)
+    assert asyncio.run(_buckets(queue.replicas[1])) == []
