@@ -138,6 +138,7 @@ class ArchiveApi(Api):
         limit = min(number(params, "max_bytes", MAX_CHUNK_BYTES, low=1), MAX_CHUNK_BYTES)
         replica = self._replica(group)
         await catch_up(self._local.me.name, lambda: replica.state.applied >= last)
+        self._replica(group)  # The queue may have been deleted in the meantime.
         parts: list[bytes] = []
         size = 0
         at = first

@@ -34,3 +34,21 @@ def test_tombstones_and_fenced_replicas_are_not_archived(
     with pytest.raises(ControlError) as error:
         asyncio.run(cast("Any", api.methods[method]({"group": 5, "first": 1, "last": 1})))
     assert error.value.code == code
+
+
+def test_queue_that_is_deleted_while_its_replica_catches_up_is_not_found() -> None:
+    replicas = {5: Replica()}
+    api = assemble(
+        ArchiveApi,
+        queues=SimpleNamespace(replicas=replicas, fences=SimpleNamespace(local=())),
+        local=SimpleNamespace(me=SimpleNamespace(name="node1")),
+    )
+
+    async def scenario() -> None:
+        reading = asyncio.create_task(api.do_archive_read({"group": 5, "first": 1, "last": 1}))
+        await asyncio.sleep(0)
+        replicas.pop(5).state.applied = 1
+        with pytest.raises(ControlError, match="has no replica"):
+            await reading
+
+    asyncio.run(scenario())
