@@ -91,16 +91,18 @@ def publish(cluster: Cluster, queue: str, bodies: list[bytes], **declare_options
 def get_and_ack(cluster: Cluster, queue: str, count: int) -> list[bytes]:
     received = []
     with channel_on(cluster, cluster.running()[0]) as channel:
+        channel.tx_select()  # Only a transaction waits until its acks are committed.
         for _ in range(count):
             method, _, body = channel.basic_get(queue)
             assert body is not None
             received.append(body)
             channel.basic_ack(method.delivery_tag)
+        channel.tx_commit()
     return received
 
 
-def recover(row: Archive, at: float, queues: list[list[str]] | None = None) -> Backup:
-    params = {"store": "", "archive": row.name, "at": at, "queues": queues}
+def recover(row: Archive, at: float, queues: list[list[str]] | None = None, **options: Any) -> Backup:
+    params = {"store": "", "archive": row.name, "at": at, "queues": queues, **options}
     operation = runner.plan_and_confirm(Recovery(), row.cluster, params)
     run_operation(operation)
     assert operation.state == Operation.State.DONE, operation.error
@@ -286,7 +288,7 @@ def test_recovery_under_traffic_survives_leader_and_archiver_kills(cluster: Clus
     archived = ArchivedLogs(ArchiveStore(Store().url), row.name, Keys.load())
     for moment in timestamps:
         point = archived.point_at(moment)
-        backup = recover(row, moment)
+        backup = recover(row, moment, accept_risks=["loss"])  # A slow restart of the archiver is a gap.
         ledger.check(bodies(backup, "orders"), point.moment)
         assert 0 <= moment - point.moment < 30
 
