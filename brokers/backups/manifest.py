@@ -6,7 +6,7 @@ format, an unexpected file name or an excessive size.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
@@ -119,7 +119,7 @@ class SkippedQueue:
         return (self.vhost, self.name, DELAYED) if self.delayed else (self.vhost, self.name)
 
 
-def unavailable_entry(key: SourceKey, messages: int, reason: str) -> dict[str, Any]:
+def unavailable_entry(key: Sequence[str], messages: int, reason: str) -> dict[str, Any]:
     """Return the ``Backup.skipped_queues`` entry for a queue that could not be read."""
     return asdict(SkippedQueue(key[0], key[1], messages, reason, unavailable=True, delayed=len(key) > 2))
 

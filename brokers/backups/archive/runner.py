@@ -219,10 +219,11 @@ def enable(
     if row is None or (row.store != store and store) or encrypted not in (None, row.encrypted):
         row = Archive(cluster=cluster, name=f"archive-{cluster.slug}-{secrets.token_hex(4)}", store=store)
         row.encrypted = Keys.load().encrypting is not None if encrypted is None else encrypted
+    is_new = row.pk is None
     row.base_hours, row.keep_days = base_hours, keep_days
     row.enabled, row.problem, row.since = True, "", timezone.now()
     keys, archive_store = archive_keys(row), ArchiveStore(row.store or None)
-    if row.pk is None:
+    if is_new:
         create_archive(archive_store, keys, row.name)
     with transaction.atomic():
         cluster.archives.filter(enabled=True).exclude(pk=row.pk).update(enabled=False)

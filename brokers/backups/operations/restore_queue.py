@@ -118,7 +118,9 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             *recovery_warnings(row, source.archive, point, is_whole_cluster=False),
             *target_warnings([source.saved], NO_RENAMING, existing),
         )
-        return Plan(lines, warnings, {"at": point.moment}, params, risks=gap_risks(point, [source.track.key]))
+        return Plan(
+            lines, warnings, {"at": point.moment}, params, risks=gap_risks(point, [list(source.track.key)])
+        )
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters

@@ -81,7 +81,8 @@ def append_copies(disk: Disk, segment_path: Path, salt: int, items: Iterable[byt
         try:
             size = os.fstat(fd).st_size
             header = b"" if size else fmt.pack_segment_header(number, salt)
-            disk.write(fd, (b"".join((header, *items)),), size)
+            if data := b"".join((header, *items)):
+                disk.write(fd, (data,), size)
             if sync:
                 disk.sync_all(fd, path)
         finally:

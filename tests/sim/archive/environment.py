@@ -89,7 +89,8 @@ class Source:
         task = asyncio.create_task(
             world.apis[name].call(method, json.loads(json.dumps(params))), context=context
         )
-        task.add_done_callback(lambda task: (task.exception(), done.set()))
+        task.add_done_callback(lambda task: task.exception())  # A call that timed out may fail later.
+        task.add_done_callback(lambda task: done.set())
         if not done.wait(timeout):
             raise ClusterUnavailable(f"{name} did not respond")
         try:

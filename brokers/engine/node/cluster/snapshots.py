@@ -158,7 +158,7 @@ class Snapshots:
         limit_bytes = max(self._queues.memory.limit_bytes, MIN_LIMIT_BYTES)
         max_runs = int(limit_bytes * INDEX_MEMORY_FRACTION) // RUN_BYTES
         share = max(1, max_runs // len(replicas))
-        settings = self._queues.settings(replica.group)
+        settings = self._queues.current_settings(replica.group)
         if len(index) <= share or settings is None or settings.stream:
             return 0
         if now >= self._count_runs_at:

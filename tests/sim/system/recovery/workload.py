@@ -17,8 +17,14 @@ ACK_COMMIT_S = 0.15
 DEAD_LETTERING: Arguments = {"dead-letter-exchange": "", "dead-letter-routing-key": DEAD_LETTER_QUEUE}
 RETENTION_POLICIES: list[Arguments] = [{}, {"retention-bytes": 0}, {"retention-ms": 100}]
 POLICIES: list[Arguments] = [
-    *({"max-length": 1}, {"max-length": 2}, {"max-length": 4}, {"message-ttl": 50}, {"message-ttl": 1000}),
-    *({"expires": 100}, {"delivery-limit": 0}, {"delivery-limit": 1}),
+    {"max-length": 1},
+    {"max-length": 2},
+    {"max-length": 4},
+    {"message-ttl": 50},
+    {"message-ttl": 1000},
+    {"expires": 100},
+    {"delivery-limit": 0},
+    {"delivery-limit": 1},
     *RETENTION_POLICIES,
 ]
 

@@ -89,8 +89,8 @@ def test_a_partitioned_node_checks_the_token_after_it_has_caught_up(
         await broker.call("publish", routing_key="orders", payload="x")
         await broker.call("set_console_host", host="10.0.0.1", token="old")
         with monkeypatch.context() as partition:
-            partition.setattr(broker.node.lease, "is_valid", lambda: is_healed)
             is_healed = False
+            partition.setattr(broker.node.lease, "is_valid", lambda: is_healed)
             purge = asyncio.create_task(broker.call("purge_queue", name="orders", console_token="old"))
             await asyncio.sleep(0)
             broker.node.metadata.state.vhosts[CONSOLE_VHOST].tags = ("host:10.0.0.2", "token:new")

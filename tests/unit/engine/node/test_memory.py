@@ -102,7 +102,8 @@ def test_history_is_released_when_its_index_exceeds_the_memory_share(
     replication = FakeReplication()
     replica, queues = host_replica(state, replication)
     replica.snapshot_index = 0
-    queues.settings = lambda group: QueueSettings(stream=is_stream, retention_bytes=1 << 30, retention=1000)
+    settings = QueueSettings(stream=is_stream, retention_bytes=1 << 30, retention=1000)
+    queues.current_settings = lambda group: settings
     monkeypatch.setattr(snapshots, "INDEX_MEMORY_FRACTION", 10 * RUN_BYTES / queues.memory.limit_bytes)
     snapshots.Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata()).check(1000.0)
     assert len(state.index) == runs

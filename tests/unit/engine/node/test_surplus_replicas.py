@@ -51,7 +51,9 @@ def surplus_with(
         local=SimpleNamespace(me=SimpleNamespace(id=me)),
         replication=SimpleNamespace(multi=multi),
         metadata=SimpleNamespace(state=state),
-        queues=SimpleNamespace(leaders=dict.fromkeys(by_group, (LEADER, 1))),
+        queues=SimpleNamespace(
+            leaders=dict.fromkeys(by_group, (LEADER, 1)), has_outdated_settings=lambda group: False
+        ),
         peers=SimpleNamespace(links={LEADER: None, OTHER: None}),
         directory=SimpleNamespace(queue_name=str),
         replica_store=SimpleNamespace(drop_replica=groups.pop),

@@ -47,7 +47,7 @@ def test_reads_during_the_file_swap_return_intact_data(reopen):
     disk.after_rename = read
     assert log.log.compactor.compact(1) > 0
     disk.after_rename = None
-    assert results == [([entry(2, 1)], Snapshot(2, 1, 1, b"m", b"s", 1))] * 2
+    assert results == [([entry(2, 1)], Snapshot(2, 1, 1, b"m", b"s", 1))] * 3  # segment, copy file and index
     assert log.read_entries(2, 1, 1) == [entry(2, 1)]
     assert reopen().read_entries(2, 1, 1) == [entry(2, 1)]
 

@@ -252,7 +252,7 @@ def test_sealed_segment_accepts_no_more_records(reopen):
     disk = FailingDisk()
     log = reopen(replace(SMALL_SETTINGS, preallocate=False), disk)
     log.write(entry(1, 1, size=7000))
-    disk.fail("open", errno.EDQUOT, 3)  # the first failure hits the index file
+    disk.fail("open", errno.EDQUOT, 6)  # the first failures hit the copy file and the index file
     log.write_each([entry(1, index, size=3000) for index in range(2, 10)])
     assert [type(error) for error in log.failures] == [LogFull]
     log = reopen()
