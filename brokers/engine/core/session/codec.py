@@ -43,6 +43,7 @@ _FIXED_LAYOUTS: dict[type[Any], Struct] = {
     m.Prepare: Struct(">BQQQ"),
     m.Prepared: Struct(">BQQQ"),
     m.Withdraw: _TWO_INTEGERS,
+    m.Disconnected: _GROUP_HEADER,
 }
 _LAYOUTS_WITH_RUNS: dict[type[Any], Struct] = {m.Settle: Struct(">BQQQBI"), m.Held: Struct(">BQQI")}
 """Layout of the fixed fields and the list length, for messages that end with a list of position ranges."""

@@ -149,6 +149,7 @@ class QueueLeader:
         m.Prepare: (attrgetter("_commands"), QueueCommands.on_request),
         m.Withdraw: (attrgetter("_commands"), QueueCommands.on_withdraw),
         m.Resuming: (attrgetter("_handshakes"), Handshakes.on_resuming),
+        m.Disconnected: (lambda leader: leader, lambda leader, node, _: leader.restart_session(node)),
     }
     """The component and the method that handle each message type."""
 
@@ -336,9 +337,10 @@ class QueueLeader:
 
     def start_session(self, node: int) -> None:
         """Start the handshake with a node that has (re)connected, so that it resends its open state."""
-        self._run_in_order(self._start_session, node)
+        self._run_in_order(self.restart_session, node)
 
-    def _start_session(self, node: int) -> None:
+    def restart_session(self, node: int) -> None:
+        """Start the handshake at once. All earlier messages of ``node`` must have been handled."""
         self._forget_session(node)
         self._attachments.suspend_node(node)
         self._handshakes.send_hello(node)

@@ -846,6 +846,8 @@ class QueueLink:
 
         Unconfirmed publishes are reported as failed if ``lost`` is true, and are confirmed otherwise.
         """
+        if crashed and self.leader is not None:
+            self._send(self.leader, m.Disconnected(self.group))
         self.leader = None
         self.crashed = crashed
         self._deleted = not crashed

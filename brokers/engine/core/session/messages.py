@@ -324,6 +324,15 @@ class Resumed(NamedTuple):
     term: int
 
 
+class Disconnected(NamedTuple):
+    """Client's node to queue leader: the node has dropped its open state, because it considers the queue crashed.
+
+    That view can be outdated. A leader that still serves the queue starts a new handshake.
+    """
+
+    group: int
+
+
 Message = (
     Publish
     | Published
@@ -352,5 +361,6 @@ Message = (
     | Prepared
     | Withdraw
     | CommitSettled
+    | Disconnected
 )
 """A type's index in this union is its code on the wire (see ``codec``). Add new types only at the end."""

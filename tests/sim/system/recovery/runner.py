@@ -265,8 +265,11 @@ class Run:
         """Act as the operator. A queue that still has a copy of every record must recover without one."""
         if queue not in self._damage.destroyed_queues:
             return
-        report: Any = await self.world.call("damage_report", {})
-        if any(row["name"] == queue and row["is_fenced"] for row in report["queues"]):
+        # The fences of other nodes are known only from their periodic reports, so all nodes must agree.
+        reports: list[Any] = [await self.world.call("damage_report", {}, [name]) for name in self.world.names]
+        if all(
+            any(row["name"] == queue and row["is_fenced"] for row in report["queues"]) for report in reports
+        ):
             result: Any = await self.world.call("salvage_queue", {"vhost": "/", "name": queue})
             self._salvaged[queue] = self._salvaged.get(queue, 0) + result["lost_messages"]
             # Without the start of a lost entry, the node can report only a lower bound.

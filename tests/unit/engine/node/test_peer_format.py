@@ -16,7 +16,7 @@ from brokers.engine.core.session import codec as session
 from brokers.engine.core.session import messages as m
 from brokers.engine.node.cluster import peers
 
-EXPECTED_FORMAT_AND_DIGEST = (10, "e66e736ffaeae231")
+EXPECTED_FORMAT_AND_DIGEST = (10, "78e605c578fbcb21")
 """``peers.FORMAT`` and the digest of ``encode_samples()`` in that format."""
 
 SAMPLES: dict[object, object] = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from brokers.engine.core.raft.group import REBUILD_TERM_GAP
 from brokers.engine.core.raft.messages import AppendEntries
 from brokers.engine.core.raft.multi import empty_image
 from brokers.engine.core.raft.records import KIND_NOOP, HardState
@@ -171,3 +172,14 @@ def test_empty_voter_is_filled_without_a_new_term() -> None:
     assert b"first" in cluster[2].payloads()
     entries = cluster[2].disk.read(1, 1, 100, 1 << 20)
     assert [entry.index for entry in entries if entry.kind == KIND_NOOP] == [1]
+
+
+def test_old_replicas_elect_no_leader_once_they_know_of_a_rebuilt_log() -> None:
+    cluster = Cluster()
+    cluster.elect(1)
+    cluster.isolate(1)
+    for node in (2, 3):
+        rebuilt = AppendEntries(1, REBUILD_TERM_GAP, 1 << 24, REBUILD_TERM_GAP, 0, 0, [])
+        cluster[node].multi.receive(1, rebuilt, cluster.now)
+    cluster.run(5.0)
+    assert not any(cluster[node].multi.is_leader(1) for node in (2, 3))

@@ -108,3 +108,15 @@ def test_requests_sent_before_the_hello_are_ignored() -> None:
     world.leader.receive(2, m.Query(GROUP, 1, purge=False))
     assert not world.leader.pump()
     assert [type(message) for _, message in world.leader.out] == [m.Hello]
+
+
+def test_a_node_that_wrongly_considers_the_queue_crashed_returns_its_messages() -> None:
+    world, late, other = world_after_flap()
+    world.links[3].release(cast(Consumer, other))
+    assert len(world.links[2].on_queue_closed(crashed=True)) == 1
+    world.settle()
+    assert not world.links[2].crashed
+    successor = FakeConsumer(prefetch=2)
+    world.links[2].attach(cast(Consumer, successor), 3, lambda in_use: None)
+    world.settle()
+    assert successor.held == late.held
