@@ -7,7 +7,7 @@ state is built, so that even a single node loses no more than the messages in a 
 
 The file starts with the segment's header. One item follows for each record::
 
-    u32 offset of the record | the record's header | u32 length | payload, or its start | u32 crc32 of that
+    u32 offset of the record | the record's header | u32 length | payload, or its head | u32 crc32 of that
 
 An item is written after its record is synced, so it proves that the record was durable. No confirm waits for this
 file, so it may lack any item.
@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from brokers.engine.core.queue.entries import BULK_KINDS, TABLE_OFFSET
+from brokers.engine.core.queue.entries import BULK_KINDS, strip_messages
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.batch import Batch
@@ -36,7 +36,7 @@ _ITEM_HEAD = Struct(f">I{fmt.HEADER_BYTES}sI")
 
 
 class RecordCopy(NamedTuple):
-    """A record's header, and its payload or the start of it. ``payload`` is empty if that copy is corrupt."""
+    """A record's header, and its payload or the head of it. ``payload`` is empty if that copy is corrupt."""
 
     header: fmt.Header
     payload: bytes
@@ -46,10 +46,10 @@ class RecordCopy(NamedTuple):
         return len(self.payload) == self.header.length
 
 
-def copied_size(group: int, kind: int, payload: bytes) -> int:
-    """Return how many bytes of an entry's payload are copied: all, or only the head of a batch of messages."""
+def copied_part(group: int, kind: int, payload: bytes) -> bytes:
+    """Return the part of an entry's payload that is copied: all, or only the head of a batch of messages."""
     is_bulk = kind == KIND_DATA and group != METADATA_GROUP and payload and payload[0] in BULK_KINDS
-    return TABLE_OFFSET if is_bulk else len(payload)
+    return strip_messages(payload) if is_bulk else payload
 
 
 def pack_copy(offset: int, header: bytes, payload: bytes) -> bytes:
@@ -60,7 +60,7 @@ def pack_batch_copies(batch: Batch) -> Iterator[bytes]:
     """Yield the items for the records of ``batch`` and for its trailer."""
     for (item, offset, _), header in zip(batch.placed_items, batch.headers, strict=True):
         if isinstance(item, Entry):
-            payload = item.payload[: copied_size(item.group, item.kind, item.payload)]
+            payload = copied_part(item.group, item.kind, item.payload)
         else:
             payload = b"".join(item.frame.parts)
         yield pack_copy(offset, header, payload)

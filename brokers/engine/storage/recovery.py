@@ -200,7 +200,7 @@ def _pack_missing_copies(
             start = offset + fmt.HEADER_BYTES
             payload = b"" if header.type == fmt.BATCH else data[start : start + header.length]
             if header.type == fmt.ENTRY:
-                payload = payload[: copies.copied_size(header.group, header.kind, payload)]
+                payload = copies.copied_part(header.group, header.kind, payload)
             yield copies.pack_copy(offset, fmt.repack_header(header, salt + offset), payload)
 
 

@@ -166,6 +166,14 @@ def decode_keys(payload: bytes) -> Iterator[DeduplicationKey]:
     return map(DeduplicationKey._make, _key.iter_unpack(memoryview(payload)[start:end]))
 
 
+def strip_messages(payload: bytes) -> bytes:
+    """Return the *head* of an entry in ``BULK_KINDS``: its fixed-size header and its deduplication keys."""
+    if payload[0] != KEYED:
+        return payload[:TABLE_OFFSET]
+    end = len(payload) - _count.size
+    return payload[:TABLE_OFFSET] + payload[end - _key.size * _count.unpack_from(payload, end)[0] :]
+
+
 def batch_identity(batch: bytes) -> tuple[int, int, int]:
     """Return (sender ID, batch sequence number, message count) of a batch of published messages."""
     origin, serial, count, _, _ = _batch.unpack_from(batch, BATCH_OFFSET)

@@ -10,33 +10,36 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from brokers.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.entries import EntryMessages, Run
 from brokers.engine.core.queue.intervals import IntervalSet
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 
-_EMPTY_HEADER = bytes(14)
+_EMPTY_HEADER = encode_header(BasicProperties(), 0)
 """A content header without properties (AMQP 0-9-1, section 4.2.6.1)."""
 _SALVAGE_ORIGIN = 0
 """The sender of salvaged messages. No node has this boot ID."""
 
 
 def build_stand_in(head: bytes) -> bytes | None:
-    """Return a payload that changes a queue's state like the lost one that starts with ``head``.
+    """Return a payload that changes a queue's state like the lost one with this ``head``.
 
-    A publish takes the same positions, without priorities and deduplication keys. Return None if ``head`` does
-    not determine the effect.
+    ``head`` is the result of ``entries.strip_messages``. A publish takes the same positions and deduplication
+    keys, without priorities. Return None if ``head`` does not determine the effect.
     """
     if len(head) < entries.TABLE_OFFSET or head[0] not in entries.BULK_KINDS:
         return None
     if head[0] not in entries.PUBLISH_KINDS:
         return entries.encode_watermark(0)  # Without a move, the messages stay where they are.
     stamp, accepted, origin, serial, size, flags, body_bytes = entries.publish_head(head)
-    message = entries.message_prefix(b"", _EMPTY_HEADER) + _EMPTY_HEADER
+    keys = list(entries.decode_keys(head)) if head[0] == entries.KEYED else []
+    body = bytes(body_bytes // size if keys else 0)  # The state subtracts the size of a duplicate.
+    message = entries.message_prefix(b"", _EMPTY_HEADER) + _EMPTY_HEADER + body
     ends = range(len(message), len(message) * (size + 1), len(message))
     batch = entries.encode_batch(origin, serial, ends, [message * size], flags, body_bytes)
-    return entries.encode_publish(stamp, batch, accepted)
+    return entries.encode_publish(stamp, batch, accepted, keys)
 
 
 def build_tombstone(group: int, index: int, term: int, length: int) -> Entry:
@@ -141,6 +144,9 @@ def continue_at(state: QueueState, position: int) -> None:
     """Make the new, empty ``state`` start at ``position``, so that a late ack cannot settle a salvaged message."""
     state.next_position = state.kept = position
     state.settled = IntervalSet(position)
+    state.legacy_key_rule = (
+        None  # It would drop salvaged messages that share a key, although both were accepted.
+    )
 
 
 def republish(pieces: Iterable[Piece], read: Callable[[int], EntryMessages]) -> Iterator[bytes]:

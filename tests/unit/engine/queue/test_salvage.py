@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from brokers.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
 from brokers.engine.core.queue import entries, salvage
+from brokers.engine.core.queue.deduplication import (
+    DEDUPLICATION,
+    DEDUPLICATION_HEADER,
+    extract_keys,
+    queue_rule,
+)
 from brokers.engine.core.queue.entries import EntryMessages, SettleOutcome
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.records import KIND_DATA, Entry
@@ -18,6 +25,16 @@ def publish(serial: int, *bodies: bytes) -> bytes:
     )
 
 
+def publish_with_key(serial: int, key: str) -> bytes:
+    header = encode_header(BasicProperties(headers={DEDUPLICATION_HEADER: key}), 4)
+    message = entries.message_prefix(b"", header) + header + b"body"
+    batch = entries.encode_batch(7, serial, [len(message)], [message], HEADERS, 4)
+    return entries.encode_publish(
+        1000, batch, keys=extract_keys(EntryMessages(batch), queue_rule(DEDUPLICATED), {})
+    )
+
+
+DEDUPLICATED = {DEDUPLICATION: True}
 LOG = {
     1: publish(1, b"a", b"b"),
     2: publish(2, b"c", b"d", b"e"),
@@ -86,3 +103,25 @@ def test_without_a_state_all_intact_messages_are_kept() -> None:
 def test_a_tombstone_cannot_be_applied() -> None:
     with pytest.raises(entries.EntryLost):
         QueueState().apply(1, salvage.build_tombstone(1, 1, 1, 50).payload)
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_stand_in_keeps_the_deduplication_keys(lost: int) -> None:
+    """Without them, the duplicate would stay in the queue, and displace the last message."""
+    ack = entries.encode_settle(SettleOutcome.ACK, [(0, 1)], 4)
+    log = [publish_with_key(1, "k"), publish_with_key(2, "k"), ack, publish_with_key(3, "k")]
+    state = QueueState.from_arguments(DEDUPLICATED)
+    for index, payload in enumerate(log, 1):
+        stand_in = salvage.build_stand_in(entries.strip_messages(payload)) if index == lost else None
+        state.apply(index, stand_in or payload)
+    assert (list(state.settled.gaps(0, 3)), state.bytes) == ([(2, 3)], 4)
+
+
+def test_salvaged_messages_are_not_deduplicated_again() -> None:
+    state = QueueState.from_arguments(DEDUPLICATED)
+    salvage.continue_at(state, 10)
+    pieces = [salvage.Piece(1, 0, 1), salvage.Piece(2, 0, 1)]
+    payloads = salvage.republish(pieces, lambda index: EntryMessages(publish_with_key(index, "k")))
+    for index, payload in enumerate(payloads, 1):
+        state.apply(index, payload)
+    assert state.messages == 2
