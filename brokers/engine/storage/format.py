@@ -151,9 +151,11 @@ def read_segment_header(path: Path) -> tuple[int, int] | None:
     """Like ``unpack_segment_header``, for the file at ``path``. Return None if it is missing."""
     try:
         with path.open("rb") as file:
-            return unpack_segment_header(file.read(SEGMENT_HEADER_BYTES), path)
+            header = unpack_segment_header(file.read(SEGMENT_HEADER_BYTES), path)
     except FileNotFoundError:
         return None
+    # A misdirected write leaves the header of another segment, whose salt would invalidate every record.
+    return header if header is not None and header[0] == int(path.stem) else None
 
 
 def pack_header(

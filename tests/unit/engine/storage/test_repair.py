@@ -131,3 +131,19 @@ def test_damage_to_the_last_synced_batch_is_not_a_torn_tail(tmp_path: Path) -> N
     log = LogHarness(crashed, synced=synced)
     assert log.verify() == [Fault(1, 1, 1)]
     log.log.close()
+
+
+@pytest.mark.parametrize("has_index_file", [True, False])
+@pytest.mark.parametrize("position", [2, -1])
+def test_the_header_of_another_segment_is_replaced(
+    tmp_path: Path, position: int, has_index_file: bool
+) -> None:
+    write_log(tmp_path)
+    paths = sorted(tmp_path.glob("*.log"))
+    with paths[position].open("r+b") as file:
+        file.write(paths[0].read_bytes()[:1024])
+    if not has_index_file:
+        paths[position].with_suffix(".idx").unlink()
+    log = LogHarness(tmp_path)
+    assert_intact(log)
+    log.log.close()
