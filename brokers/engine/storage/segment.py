@@ -99,21 +99,30 @@ class OpenSegments:
         if handle is not None:
             self._open.move_to_end(segment.number)
             return handle
-        index: Index | None = segment.table
-        if index is None:
-            sidecar = Sidecar.open(segment.path.with_suffix(".idx"), segment.number)
-            if sidecar is not None and sidecar.salt == segment.salt:
-                index = sidecar
-            else:
-                copies = read_copies(segment.path, segment.salt)
-                scan_result = scan(segment.path.read_bytes(), segment.path, segment.salt, copies, last=False)
-                index = segment.table = scan_result.table
-                segment.is_lossy |= bool(scan_result.losses)
-        fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
+        # A deleted file is created again, so that its records are damaged like any others and can be repaired.
+        fd = os.open(segment.path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            index = self._load_index(segment)
+        except BaseException:
+            os.close(fd)
+            raise
         handle = self._open[segment.number] = segment.create_handle(fd, index)
         if len(self._open) > self._limit:
             self._open.popitem(last=False)
         return handle
+
+    @staticmethod
+    def _load_index(segment: Segment) -> Index:
+        if segment.table is not None:
+            return segment.table
+        sidecar = Sidecar.open(segment.path.with_suffix(".idx"), segment.number)
+        if sidecar is not None and sidecar.salt == segment.salt:
+            return sidecar
+        data = segment.path.read_bytes().ljust(segment.size, b"\0")
+        result = scan(data, segment.path, segment.salt, read_copies(segment.path, segment.salt), last=False)
+        segment.table = result.table
+        segment.is_lossy |= bool(result.losses)
+        return result.table
 
     def resize(self, limit: int) -> None:
         self._limit = limit

@@ -147,3 +147,19 @@ def test_the_header_of_another_segment_is_replaced(
     log = LogHarness(tmp_path)
     assert_intact(log)
     log.log.close()
+
+
+@pytest.mark.parametrize("suffixes", [[".log"], [".log", ".idx"]])
+def test_a_segment_that_is_deleted_while_the_log_is_open_is_rebuilt(
+    tmp_path: Path, suffixes: list[str]
+) -> None:
+    write_log(tmp_path)
+    log = LogHarness(tmp_path)
+    for suffix in suffixes:
+        (tmp_path / f"00000002{suffix}").unlink()
+    repair_from_replica(log)
+    assert_intact(log)
+    log.log.close()
+    log = LogHarness(tmp_path)
+    assert_intact(log)
+    log.log.close()
