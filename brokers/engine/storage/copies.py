@@ -27,7 +27,7 @@ from brokers.engine.core.queue.entries import BULK_KINDS, strip_messages
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.batch import Batch
-from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk
+from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk, read_file
 
 SUFFIX = ".copy"
 
@@ -100,7 +100,7 @@ def read_salt(segment_path: Path) -> int | None:
 def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
     """Return the intact copies of a segment's records, by offset."""
     try:
-        data = copy_path(segment_path).read_bytes()
+        data = read_file(copy_path(segment_path))
     except FileNotFoundError:
         return {}
     copies: dict[int, RecordCopy] = {}

@@ -4,11 +4,53 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 DISK_FULL_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 IOV_MAX = os.sysconf("SC_IOV_MAX") if hasattr(os, "sysconf") else 1024
+BLOCK_BYTES = 4096
+"""The unit in which the page cache reads and writes, and so the amount of data that one bad sector destroys."""
+MAX_ERASED_BLOCKS = 64
+"""More unreadable blocks indicate a disconnected or failed device, whose data must not be overwritten."""
+PROBE_BYTES = 256 * BLOCK_BYTES
+
+
+def _try_read(fd: int, size: int, offset: int) -> bytes | None:
+    try:
+        return os.pread(fd, size, offset)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return None
+
+
+def _is_readable(fd: int, start: int, end: int) -> bool:
+    data = _try_read(fd, end - start, start)
+    return data is not None and len(data) == end - start  # A read stops early at a bad sector.
+
+
+def find_unreadable_blocks(fd: int, start: int, end: int) -> list[int]:
+    """Return the offsets of the unreadable blocks that overlap the bytes from ``start`` up to ``end``."""
+    return [
+        offset
+        for probe in range(start - start % BLOCK_BYTES, end, PROBE_BYTES)
+        if not _is_readable(fd, probe, min(end, probe + PROBE_BYTES))
+        for offset in range(probe, min(end, probe + PROBE_BYTES), BLOCK_BYTES)
+        if _try_read(fd, BLOCK_BYTES, offset) is None
+    ]
+
+
+def read_file(path: Path, max_bytes: int = sys.maxsize) -> bytes:
+    """Return up to ``max_bytes`` of a file, with zeros in place of unreadable blocks."""
+    with path.open("rb") as file:
+        fd = file.fileno()
+        size = min(max_bytes, os.fstat(fd).st_size)
+        if (data := _try_read(fd, size, 0)) is not None and len(data) == size:
+            return data
+        blocks = (_try_read(fd, BLOCK_BYTES, offset) for offset in range(0, size, BLOCK_BYTES))
+        return b"".join(block or bytes(BLOCK_BYTES) for block in blocks)[:size]
 
 
 class Disk:
@@ -52,6 +94,17 @@ class Disk:
     def pwritev(self, fd: int, buffers: Sequence[bytes | memoryview], offset: int) -> int:
         """Call ``pwritev`` once and return the number of bytes written, which may be fewer than requested."""
         return os.pwritev(fd, buffers, offset)
+
+    def erase_unreadable(self, fd: int, start: int, end: int) -> None:
+        """Zero the unreadable blocks in a byte range, which makes the drive replace their sectors.
+
+        Until then, a write to a part of such a block fails, and reading it from a memory map raises SIGBUS.
+        """
+        offsets, size = find_unreadable_blocks(fd, start, end), os.fstat(fd).st_size
+        if len(offsets) > MAX_ERASED_BLOCKS:
+            raise OSError(errno.EIO, f"{len(offsets)} blocks of a log file are unreadable; check the disk")
+        for offset in offsets:
+            self.write(fd, (bytes(min(BLOCK_BYTES, size - offset)),), offset)
 
     def sync(self, fd: int, path: Path) -> None:
         """Call ``fdatasync`` to make the file's data, and the size needed to read it, durable."""

@@ -47,6 +47,7 @@ from typing import NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
+from brokers.engine.storage.disk import read_file
 from brokers.engine.storage.errors import UnsupportedFormat
 
 VERSION = 1
@@ -150,8 +151,7 @@ def unpack_segment_header(data: bytes, path: Path) -> tuple[int, int] | None:
 def read_segment_header(path: Path) -> tuple[int, int] | None:
     """Like ``unpack_segment_header``, for the file at ``path``. Return None if it is missing."""
     try:
-        with path.open("rb") as file:
-            header = unpack_segment_header(file.read(SEGMENT_HEADER_BYTES), path)
+        header = unpack_segment_header(read_file(path, SEGMENT_HEADER_BYTES), path)
     except FileNotFoundError:
         return None
     # A misdirected write leaves the header of another segment, whose salt would invalidate every record.

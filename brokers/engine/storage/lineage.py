@@ -19,7 +19,7 @@ from typing import Final
 
 from zlib_ng.zlib_ng import crc32
 
-from brokers.engine.storage.disk import Disk
+from brokers.engine.storage.disk import Disk, read_file
 from brokers.engine.storage.files import write_file
 from brokers.engine.storage.sync_marker import ZERO_POSITION, Position
 
@@ -53,7 +53,7 @@ class Lineage:
         if not self._path.exists():
             write_file(disk, self._path, _pack(0, _UNLISTED, end).ljust(FILE_BYTES, b"\0"))
             disk.sync_folder(folder)
-        records = sorted(_unpack_all(self._path.read_bytes()))
+        records = sorted(_unpack_all(read_file(self._path)))
         self._sequence = records[-1][0] if records else 0
         self._ends = {boot: (segment, offset) for _, boot, segment, offset in records}
         for boot in [boot for boot, position in self._ends.items() if position == _RUNNING]:

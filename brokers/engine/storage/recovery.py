@@ -161,6 +161,7 @@ def _restore_size(
     catalog.mark_suspect(path)
     fd = disk.open(path, os.O_RDWR | os.O_CREAT)
     try:
+        disk.erase_unreadable(fd, 0, fmt.SEGMENT_HEADER_BYTES)
         disk.write(fd, (fmt.pack_segment_header(int(path.stem), salt),), 0)
         disk.truncate(fd, max(size, os.fstat(fd).st_size))
         disk.sync_all(fd, path)
@@ -174,6 +175,7 @@ def _scan_file(
 ) -> ScanResult:
     fd = disk.open(path, os.O_RDWR)
     try:
+        disk.erase_unreadable(fd, 0, os.fstat(fd).st_size)
         with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as data:
             result = scan(data, path, salt, record_copies, last=is_last, synced=synced)
             missing_copies = list(_pack_missing_copies(data, salt, result, record_copies))

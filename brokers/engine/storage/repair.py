@@ -175,6 +175,8 @@ class _Patches:
         try:
             if os.path.sameopenfile(fd, handle.fd):  # Otherwise compaction has replaced the file.
                 for _, offset, buffers in writes:
+                    for edge in (offset, offset + sum(map(len, buffers)) - 1):
+                        self._disk.erase_unreadable(fd, edge, edge + 1)
                     self._disk.write(fd, buffers, offset)
                 self._disk.sync_all(fd, handle.path)
         finally:

@@ -13,6 +13,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from brokers.engine.storage.copies import read_copies
+from brokers.engine.storage.disk import read_file
 from brokers.engine.storage.scan import scan
 from brokers.engine.storage.sidecar import Sidecar
 from brokers.engine.storage.table import Index, SegmentTable
@@ -118,7 +119,7 @@ class OpenSegments:
         sidecar = Sidecar.open(segment.path.with_suffix(".idx"), segment.number)
         if sidecar is not None and sidecar.salt == segment.salt:
             return sidecar
-        data = segment.path.read_bytes().ljust(segment.size, b"\0")
+        data = read_file(segment.path).ljust(segment.size, b"\0")
         result = scan(data, segment.path, segment.salt, read_copies(segment.path, segment.salt), last=False)
         segment.table = result.table
         segment.is_lossy |= bool(result.losses)

@@ -27,6 +27,7 @@ from pathlib import Path
 
 from zlib_ng.zlib_ng import crc32
 
+from brokers.engine.storage.disk import find_unreadable_blocks
 from brokers.engine.storage.table import GroupSummary, SegmentTable, SnapshotLocation
 
 MAGIC = b"MQCIDX\r\n"
@@ -106,7 +107,8 @@ class Sidecar:
         except FileNotFoundError:
             return None
         try:
-            if os.fstat(fd).st_size < _HEAD.size + _CRC.size:
+            size = os.fstat(fd).st_size
+            if size < _HEAD.size + _CRC.size or find_unreadable_blocks(fd, 0, size):
                 return None
             data = mmap.mmap(fd, 0, access=mmap.ACCESS_READ)
         finally:

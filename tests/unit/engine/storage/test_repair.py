@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import errno
+import mmap
+import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from brokers.engine.core.queue import entries
 from brokers.engine.core.raft.records import KIND_DATA, Entry, HardState, Snapshot
+from brokers.engine.storage.disk import BLOCK_BYTES
 from brokers.engine.storage.errors import DamagedRecord
 from brokers.engine.storage.groups import Fault
 from tests.unit.engine.storage.temporary_log import LogHarness
@@ -161,5 +166,55 @@ def test_a_segment_that_is_deleted_while_the_log_is_open_is_rebuilt(
     assert_intact(log)
     log.log.close()
     log = LogHarness(tmp_path)
+    assert_intact(log)
+    log.log.close()
+
+
+def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, block: int) -> None:
+    """Emulate a bad sector: reads and partial writes of its block fail until the whole block is written."""
+    status, pread, pwritev, map_file = path.stat(), os.pread, os.pwritev, mmap.mmap
+    bad = [(block * BLOCK_BYTES, min((block + 1) * BLOCK_BYTES, status.st_size))]
+    with path.open("r+b") as file:
+        file.seek(bad[0][0])
+        file.write(bytes(bad[0][1] - bad[0][0]))
+    path.with_name("pinned").hardlink_to(path)  # No other file may reuse the inode.
+
+    def access(fd: int, start: int, size: int, *, is_write: bool = False) -> None:
+        if bad and os.fstat(fd).st_ino == status.st_ino and start < bad[0][1] and bad[0][0] < start + size:
+            if not (is_write and start <= bad[0][0] and bad[0][1] <= start + size):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            bad.clear()
+
+    def failing_pread(fd: int, size: int, offset: int) -> bytes:
+        access(fd, offset, size)
+        return pread(fd, size, offset)
+
+    def failing_pwritev(fd: int, buffers: Sequence[bytes], offset: int) -> int:
+        access(fd, offset, sum(map(len, buffers)), is_write=True)
+        return pwritev(fd, buffers, offset)
+
+    def failing_mmap(fd: int, length: int, **options: int) -> mmap.mmap:
+        access(fd, 0, status.st_size)  # A real process would get SIGBUS.
+        return map_file(fd, length, **options)
+
+    monkeypatch.setattr(os, "pread", failing_pread)
+    monkeypatch.setattr(os, "pwritev", failing_pwritev)
+    monkeypatch.delattr(Path, "read_bytes")  # It would bypass ``pread``.
+    monkeypatch.setattr(mmap, "mmap", failing_mmap)
+
+
+@pytest.mark.parametrize("has_index_file", [True, False])
+@pytest.mark.parametrize(("suffix", "block"), [(".log", 0), (".log", 1), (".copy", 0), (".idx", 0)])
+def test_an_unreadable_sector_is_repaired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, suffix: str, block: int, has_index_file: bool
+) -> None:
+    write_log(tmp_path)
+    overwrite(tmp_path, b"<2/10>")
+    path = next(path for path in tmp_path.glob("*.log") if b"?2/10>" in path.read_bytes())
+    make_unreadable(monkeypatch, path.with_suffix(suffix), block)
+    if not has_index_file:
+        path.with_suffix(".idx").unlink()
+    log = LogHarness(tmp_path)
+    repair_from_replica(log)
     assert_intact(log)
     log.log.close()
