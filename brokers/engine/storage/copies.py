@@ -99,11 +99,15 @@ def read_salt(segment_path: Path) -> int | None:
 
 def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
     """Return the intact copies of a segment's records, by offset."""
+    return dict(iter_copies(segment_path, salt))
+
+
+def iter_copies(segment_path: Path, salt: int) -> Iterator[tuple[int, RecordCopy]]:
+    """Yield the items of ``read_copies`` one at a time."""
     try:
         data = read_file(copy_path(segment_path))
     except FileNotFoundError:
-        return {}
-    copies: dict[int, RecordCopy] = {}
+        return
     start = fmt.SEGMENT_HEADER_BYTES
     while (start := data.find(fmt.RECORD_MAGIC, start + _U32.size) - _U32.size) > 0:
         payload_start = start + _ITEM_HEAD.size
@@ -117,6 +121,5 @@ def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
         end = payload_start + length
         payload = data[payload_start:end]
         is_intact = data[end : end + _U32.size] == _U32.pack(crc32(payload))
-        copies[offset] = RecordCopy(header, payload if is_intact else b"")
+        yield offset, RecordCopy(header, payload if is_intact else b"")
         start = end + _U32.size if is_intact else payload_start
-    return copies

@@ -19,7 +19,7 @@ from zlib_ng.zlib_ng import crc32
 from brokers.engine.core.raft.records import Entry
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.catalog import Catalog
-from brokers.engine.storage.copies import RecordCopy, read_copies
+from brokers.engine.storage.copies import RecordCopy, iter_copies, read_copies
 from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 from brokers.engine.storage.errors import DamagedRecord
 from brokers.engine.storage.groups import Fault
@@ -55,7 +55,7 @@ class Repairer:
     # Verification.
 
     def verify(self, segment: Segment) -> Generator[int, None, bool]:
-        """Verify a segment and its index file in short steps, and yield the bytes that each step has read.
+        """Verify a segment with its index and copy files in short steps, and yield the bytes that each has read.
 
         Damaged records that are still needed appear in ``faults``. Return whether everything is intact.
         """
@@ -65,8 +65,13 @@ class Repairer:
                 return True
             catalog.open_segments.drop(segment.number)  # Reopening verifies the index file.
             has_sidecar, size = segment.table is None, segment.size
+            is_sealed = segment.handle is None
             handle = catalog.open_segments.get(segment)
         is_intact = isinstance(handle.index, Sidecar) or not has_sidecar
+        if is_sealed and not (yield from _verify_copies(handle, size)):
+            with catalog.lock:  # Deletion and compaction remove the copy file of this handle.
+                is_current = catalog.segments.get(segment.number) is segment and segment.salt == handle.salt
+                is_intact &= not is_current or segment.handle is not None
         try:
             if (yield from _verify_bytes(handle, segment.number, size)) and is_intact:
                 return True
@@ -251,6 +256,19 @@ def _verify_bytes(handle: SegmentHandle, number: int, size: int) -> Generator[in
         yield offset - start
     _drop_page_cache(handle.fd, size)
     return True
+
+
+def _verify_copies(handle: SegmentHandle, size: int) -> Generator[int, None, bool]:
+    """Return whether the copy file of a sealed segment of ``size`` bytes has an intact item for every record."""
+    covered, step_bytes = fmt.SEGMENT_HEADER_BYTES, 0
+    for _, (header, payload) in iter_copies(handle.path, handle.salt):
+        if payload or not header.length or header.type == fmt.BATCH:
+            covered += fmt.HEADER_BYTES + header.length
+        step_bytes += fmt.HEADER_BYTES + len(payload)
+        if step_bytes >= STEP_BYTES:
+            yield step_bytes
+            step_bytes = 0
+    return covered >= size
 
 
 def _drop_page_cache(fd: int, size: int) -> None:

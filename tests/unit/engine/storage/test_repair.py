@@ -218,3 +218,21 @@ def test_an_unreadable_sector_is_repaired(
     repair_from_replica(log)
     assert_intact(log)
     log.log.close()
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_damaged_copy_file_is_found_and_rebuilt(tmp_path: Path, is_deleted: bool) -> None:
+    write_log(tmp_path)
+    path = next(path for path in tmp_path.glob("*.copy") if b"the state" in path.read_bytes())
+    if is_deleted:
+        path.unlink()
+    else:
+        path.write_bytes(path.read_bytes().replace(b"the state", b"the stale"))
+    log = LogHarness(tmp_path)
+    assert not log.verify()
+    assert [segment.number for segment in log.log.segments(only_suspect=True)] == [int(path.stem)]
+    log.log.compactor.compact(int(path.stem))
+    assert not log.verify()
+    assert not log.log.segments(only_suspect=True)
+    assert b"the state" in path.read_bytes()
+    log.log.close()
