@@ -95,6 +95,8 @@ class Replication:
         self._on_failure = on_failure
         self._previous_sync = sync_marker.read(me)
         self._is_outdated = False
+        self.has_lost_log_end = False
+        """True if a single node has started without its latest records. No replica can supply them."""
         self._unrecorded_losses = 0
         """Detections of an outdated log that are not durable yet."""
         self._sync_waiter = SyncWaiter(loop, self._on_synced)
@@ -321,6 +323,7 @@ class Replication:
     def _mark_log_outdated(self, boot: int, position: Position) -> None:
         """Stop voting until the replicas are repaired: the log lacks writes of the earlier process ``boot``."""
         if self._is_single_node:
+            self.has_lost_log_end = True
             _log.error(
                 "this node's log is older than the one that it wrote last (was the disk restored?): it ends before "
                 "log position %s. Messages that were confirmed after that are lost",

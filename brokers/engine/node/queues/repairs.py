@@ -57,6 +57,10 @@ MAX_REPORTED_RECORDS = 100
 
 _ABSENT = "absent"
 """The answer of a replica that has never stored the entry."""
+_LOST_LOG_END = (
+    "the end of the log was destroyed or rolled back, so any queue may lack confirmed messages; publish them again "
+    "or restore a backup, then restart the node to clear this report"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -135,7 +139,8 @@ class Repairs(Api):
     @property
     def data_loss(self) -> dict[str, str]:
         """See ``rows.Node.data_loss``."""
-        return {
+        losses = {str(METADATA_GROUP): _LOST_LOG_END} if self._replication.has_lost_log_end else {}
+        return losses | {
             str(group): f"{self._name(group)}: {loss.description}" for group, loss in self._losses.items()
         }
 
