@@ -37,7 +37,28 @@ async def lose_log_end(world: World) -> None:
     assert world.nodes["node1"].repairs.data_loss
 
 
-SCENARIOS = {"lost-log-end": (lose_log_end, 1)}
+async def lose_entry_ahead_of_replica(world: World) -> None:
+    client = await start(world)
+    await client.declare("orders", {})
+    await asyncio.sleep(1)
+    world.kill("node3")
+    for body in (b"first", b"destroyed", b"last"):
+        client.publish("orders", body)
+        await asyncio.sleep(2)
+    for name in ("node1", "node2"):
+        world.kill(name)
+        path = world.config.data_dir(name) / "log" / "00000001.log"
+        path.write_bytes(path.read_bytes().replace(b"destroyed", b"DESTROYED"))
+    client = await start(world)
+    await world.call("salvage_queue", {"vhost": "/", "name": "orders"})
+    await world.until(world.is_in_sync, "all replicas are in sync")
+    await world.until(
+        lambda: not any(node.repairs.data_loss for node in world.nodes.values()), "no loss is reported"
+    )
+    assert await client.declare("orders", {}) == 2
+
+
+SCENARIOS = {"lost-log-end": (lose_log_end, 1), "lagging-replica": (lose_entry_ahead_of_replica, 3)}
 
 
 def main(scenario: str) -> None:

@@ -131,6 +131,8 @@ class Repairs(Api):
         self._abstaining: set[int] = set()
         self._leaderless: set[int] = set()
         """The groups that had lost records and had no leader in the previous round."""
+        self._requested: dict[int, int] = {}
+        """For each group, an entry that another replica has asked for and that this one has not received."""
         self._settled_at: dict[Fault, int] = {}
         """For each lost entry that holds only history, the applied index at which that was first true."""
         self.heads: dict[Fault, bytes] = {}
@@ -154,7 +156,8 @@ class Repairs(Api):
             return
         self._found_count = self._log.damage_totals["found"]
         self._next_round_at = self._scheduler.now() + RETRY_INTERVAL_S
-        if self._log.fault_count or self.heads or self._losses or self._replication.multi.damaged_count:
+        has_damage = self._log.fault_count or self.heads or self._replication.multi.damaged_count
+        if has_damage or self._losses or self._requested:
             self._task = self._scheduler.loop.create_task(self.run_round())
             self._task.add_done_callback(self._scheduler.fail_on_error)
 
@@ -173,6 +176,12 @@ class Repairs(Api):
             leaderless = {group for group in multi.damaged_groups if multi.leader_of(group) is None}
             groups = {fault.group for fault in faults} | (leaderless & self._leaderless)
             self._leaderless = leaderless
+            self._requested = {
+                group: index
+                for group, index in self._requested.items()
+                if multi.has(group) and multi.status(group).applied < index
+            }
+            groups |= {group for group in self._requested if self._is_blocked(group)}
             by_group = {group: list(items) for group, items in groupby(self.heads, lambda fault: fault.group)}
             for group in sorted(groups | self._losses.keys() | self._abstaining):
                 await self._repair_group(group, by_group.get(group, []))
@@ -227,10 +236,21 @@ class Repairs(Api):
         records = (
             [] if should_abstain else await self._handle_lost(group, lost, is_final=not answers.unreachable)
         )
+        if not records and self._is_blocked(group):
+            records = [describe_lost_record(self._requested[group], None, b"")]
         self._report(group, self._describe_loss(group, records, answers))
         if multi.has(group):
             multi.resume_replication(group)
             self._queues.resume_after_repair(group)
+
+    def _is_blocked(self, group: int) -> bool:
+        """Return whether this replica lags behind an entry that its leader has lost.
+
+        It cannot catch up, so it must be fenced too. Otherwise the queue could not be salvaged.
+        """
+        leader = self._replication.multi.leader_of(group)
+        is_leader_fenced = leader != self._local.me.id and leader in self._queues.fences.fenced_nodes(group)
+        return group in self._requested and is_leader_fenced
 
     def _members(self, group: int) -> set[int]:
         multi, info = self._replication.multi, self._state.by_group.get(group)
@@ -290,6 +310,8 @@ class Repairs(Api):
         if not multi.has(group):
             return {"entries": [None] * len(wanted), "is_damaged": False}
         status = multi.status(group)
+        if wanted and wanted[0][0] > status.commit:
+            self._requested[group] = wanted[0][0]
         absent_from = None if status.damaged else status.commit + 1
         copies = await asyncio.to_thread(
             self._read_copies, group, wanted, number(params, "skip", low=0), absent_from
