@@ -77,7 +77,8 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve, synced
     """
     # A segment's other files are deleted before it, so they prove that it must exist.
     patterns = ("*.log", "*.idx", "*" + copies.SUFFIX)
-    numbers = sorted({int(path.stem) for pattern in patterns for path in folder.glob(pattern)})
+    stems = {path.stem for pattern in patterns for path in folder.glob(pattern)}
+    numbers = sorted({int(stem) for stem in stems if stem.isdecimal()})
     for number in numbers:
         fmt.read_segment_header(log_path(folder, number))
     for path in folder.glob("*" + TEMP_SUFFIX):

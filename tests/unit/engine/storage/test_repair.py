@@ -236,3 +236,11 @@ def test_a_damaged_copy_file_is_found_and_rebuilt(tmp_path: Path, is_deleted: bo
     assert not log.log.segments(only_suspect=True)
     assert b"the state" in path.read_bytes()
     log.log.close()
+
+
+def test_a_foreign_file_is_ignored(tmp_path: Path) -> None:
+    write_log(tmp_path)
+    shutil.copy(tmp_path / "00000001.log", tmp_path / "00000001.backup.log")
+    log = LogHarness(tmp_path)
+    assert_intact(log)
+    log.log.close()
