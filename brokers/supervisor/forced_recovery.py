@@ -188,6 +188,11 @@ class ForcedRecovery:
             self._echo(
                 "A log is damaged or outdated. Unreadable data is dropped: keep a copy of MQ_HOME/cluster.\n"
             )
+        if any(response["damaged_records"] for response in responses.values()):
+            self._echo(
+                "A log has damaged records. A queue that needs one stays fenced until you salvage it: see "
+                "'mqconsole cluster status' after the recovery.\n"
+            )
         if not confirmed:
             self._echo(
                 "Nothing was changed. To recover, run this command again with --yes. This closes "

@@ -120,4 +120,5 @@ def test_stop_cleans_up_after_a_killed_start(adapter: Adapter) -> None:
 @pytest.mark.usefixtures("started")
 def test_the_demos_backup_does_not_count_as_a_backup_of_the_cluster() -> None:
     assert Backup.objects.get().completed is not None
-    assert backups.backup_metrics(ClusterRow.objects.get(slug="local"), time.time()) == {}
+    metrics = backups.backup_metrics(ClusterRow.objects.get(slug="local"), time.time())
+    assert metrics == {"backups_damaged": 0.0}

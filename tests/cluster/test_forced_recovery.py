@@ -94,20 +94,20 @@ def test_cluster_recovers_after_losing_three_of_five_nodes(
     assert "'behind' in '/' resumes from node1" in report
     assert "'two' in '/' resumes from node2" in report
     assert "'gone' in '/' has no readable replica" in report
-    assert "A log is damaged" in report
+    assert "A log has damaged records" in report
     assert "'whole'" not in report
     assert ClusterConfig.load(home) == cluster.config
 
     recover(home, lost, True, output.append)
     cluster.config = ClusterConfig.load(home)
     assert cluster.start().names == ["node1", "node2"]
+    cluster.wait_for(lambda: cluster.queue("rotten")["state"] == "fenced", "the damaged queue is fenced")
+    assert cluster.control.call("salvage_queue", {"name": "rotten"})["lost_messages"] == 1
+    cluster.wait_for(lambda: cluster.queue("rotten")["state"] != "fenced", "the salvaged queue is served")
     publish(cluster, "node1", "new", *queues)
     wait_for_messages("node1", "two", 3)
-    # If a snapshot depends on the corrupt entry, the whole replica is lost. The report states which case
-    # applies.
-    before_damage = [] if "'rotten' in '/' has no readable replica" in report else ["early"]
     assert {name: take_all(cluster, name) for name in queues} == {
-        "rotten": [*before_damage, "new"],
+        "rotten": ["early", "new"],
         "whole": ["early", "late", "new"],
         "two": ["early", "late", "new"],
         "behind": ["early", "new"],
@@ -127,6 +127,28 @@ def test_cluster_recovers_after_losing_three_of_five_nodes(
     assert Event.objects.filter(kind=MACHINE_INVITED_EVENT).count() == 2
     assert Event.objects.get(kind="machines.removal-finished").subject.startswith("node9 ")
     assert "'behind'" in Event.objects.get(kind=MACHINES_LOST_EVENT).parsed_details["missing"]
+
+
+def test_single_node_recovers_from_a_lost_metadata_entry(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1).start()
+    with channel_on(cluster, "node1") as channel:
+        channel.confirm_delivery()
+        for name in ("earlier", "destroyed"):
+            channel.queue_declare(name, durable=True)
+            channel.basic_publish("", "earlier", name.upper().encode())
+    cluster.wait_for(
+        lambda: any(b"destroyed" in path.read_bytes() for path in cluster.config.home.rglob("*.copy")),
+        "the declaration has its second copy",
+    )
+    cluster.kill("node1")
+    cluster.close()
+    for path in (cluster.config.data_dir("node1") / "log").glob("0*"):
+        path.write_bytes(path.read_bytes().replace(b"destroyed", b"DESTROYED"))
+
+    output: list[str] = []
+    recover(cluster.config.home, [], True, output.append)
+    assert "queues declared since then are lost" in "".join(output)
+    assert take_all(cluster.start(), "earlier") == ["EARLIER", "DESTROYED"]
 
 
 def test_nodes_without_a_queues_log_never_form_its_majority(make_cluster: Callable[..., Cluster]) -> None:

@@ -19,7 +19,7 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state import ZONES_FORMAT, MetadataState
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.queue import entries
-from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP
+from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.engine.core.raft.types import ChangeRefused, Membership
 from brokers.engine.node.cluster.rpc import Api, Committer
 from brokers.engine.storage.errors import DamagedRecord
@@ -150,12 +150,14 @@ class ForcedRecoveryApi(Api):
 
         Reading a large metadata log is slow. Pass ``topology: false`` to skip it.
         """
-        state = await self._logged_metadata() if flag(params, "topology", True) else MetadataState()
+        state, lost_index = (
+            await self._logged_metadata() if flag(params, "topology", True) else (MetadataState(), None)
+        )
         survivors = []
         for group in self._replication.multi.groups:
             await asyncio.sleep(0)  # There may be thousands of groups.
             if self._replication.multi.has(group):
-                survivors.append(self._survivor(group))
+                survivors.append(self._survivor(group, group == METADATA_GROUP and lost_index is not None))
         return {
             "boot": str(self._local.boot),
             "current": any(info.boot == self._local.boot for info in self._state.nodes.values()),
@@ -163,32 +165,49 @@ class ForcedRecoveryApi(Api):
             "nodes": {info.name: info.id for info in state.nodes.values()},
             "queues": [(info.group, info.vhost, info.name) for info in state.queues() if info.replicas],
             "survivors": survivors,
+            "damaged_records": self._replication.log.fault_count,
         }
 
-    def _survivor(self, group: int) -> Survivor:
+    def _survivor(self, group: int, has_lost_entry: bool) -> Survivor:
         status, replica = self._replication.multi.status(group), self._queues.replicas.get(group)
         # Use the applied state, not the end of the log, which may come from a deposed leader while others
         # continued.
         complete_until = max((mark.stamp for mark in replica.state.marks), default=0) if replica else 0
         return Survivor(
             *(group, self._local.me.id, status.last_term, status.last, status.term),
-            *(status.membership.voters, status.damaged, complete_until, status.required_index),
+            *(
+                status.membership.voters,
+                status.damaged or has_lost_entry,
+                complete_until,
+                status.required_index,
+            ),
         )
 
-    async def _logged_metadata(self) -> MetadataState:
-        """Replay the whole metadata log, which a node that starts without a majority does not apply."""
+    async def _logged_metadata(self) -> tuple[MetadataState, int | None]:
+        """Replay the metadata log, which a node that starts without a majority does not apply.
+
+        Return the state, and the index of the damaged entry at which the replay has stopped, if any.
+        """
         log, metadata = self._replication.log, Metadata()
         last = self._replication.multi.status(METADATA_GROUP).last
         if not last:
-            return metadata.state
+            return metadata.state, None
         snapshot = log.snapshot(METADATA_GROUP)
         if snapshot.state:
             metadata.restore(snapshot.state)
-        for entry in list(self._replication.entries(METADATA_GROUP, snapshot.index + 1, last)):
+        readable: list[Entry] = []
+        lost_index = None
+        for index in range(snapshot.index + 1, last + 1):
+            try:
+                readable += log.read(METADATA_GROUP, index, index, 0)
+            except DamagedRecord:
+                lost_index = index
+                break
+        for entry in readable:
             if entry.kind == KIND_DATA:
                 metadata.apply(commands.decode_command(entry.payload))
             await asyncio.sleep(0)
-        return metadata.state
+        return metadata.state, lost_index
 
     async def do_shut_out(self, params: Params) -> object:
         """Store ``report``, and refuse links to the ``lost`` nodes (IDs by name) from the next start on."""
@@ -199,6 +218,10 @@ class ForcedRecoveryApi(Api):
                 f"{self._directory.node_name(min(running))} is running, so it cannot be declared lost"
             )
         await asyncio.to_thread(self._save_recovery, lost, number(report, "at", low=0), report)
+        _, lost_index = await self._logged_metadata()
+        if lost_index is not None:
+            # The recovery restarts the node, which then has only the entries before this one.
+            self._replication.log.mark_damaged([METADATA_GROUP], first=lost_index)
         _log.warning(
             "forced recovery by %.100r; lost nodes: %s", report.get("who"), ", ".join(lost) or "none"
         )

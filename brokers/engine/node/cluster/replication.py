@@ -171,13 +171,6 @@ class Replication:
         """Return the (index, term) of the new entry, or None if this node does not lead ``group``."""
         return self.multi.propose(group, payload)
 
-    def entries(self, group: int, low: int, high: int) -> Iterator[Entry]:
-        """Yield the entries from ``low`` to ``high``, committed or not. Raises the errors of ``Log.read``."""
-        while low <= high:
-            batch = self.log.read(group, low, high, APPLY_BATCH_BYTES)
-            yield from batch
-            low = batch[-1].index + 1
-
     def suspicion_count(self) -> int:
         """Return how often this node had reason to suspect that it was deposed. See ``Multi.suspicion_count``."""
         return self.multi.suspicion_count(self._loop.time())

@@ -364,9 +364,6 @@ class Repairs(Api):
                     self._found_count = -1  # Examine the entry again as soon as it is applied.
                 elif fault.index == stalled_at or (multi.is_leader(group) and fault.index > status.commit):
                     needed.append(describe_lost_record(fault.index, None, head))
-                    if is_final and group == METADATA_GROUP:
-                        # A forced recovery restarts the node, and then continues from the entries before this one.
-                        self._log.mark_damaged([group], first=fault.index)
             elif replica is not None and (runs := unsettled_in_entry(replica.state, fault.index)):
                 # A replica that is still replaying its log may be about to settle the messages.
                 if group in self._losses or replica.leader or (status.leader and applied >= status.commit):
