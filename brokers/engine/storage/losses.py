@@ -37,6 +37,8 @@ class Losses:
         """The index of each group's lost snapshot."""
         self._has_unknown_loss = False
         self._cleared: set[int] = set()
+        self._written_after: dict[int, int] = {}
+        """For each group, the lowest index that was written or truncated after an unknown loss."""
 
     def __bool__(self) -> bool:
         return bool(self._snapshots) or self._has_unknown_loss
@@ -55,6 +57,8 @@ class Losses:
 
     def on_truncate(self, group: int, index: int) -> None:
         """Forget a lost snapshot at or above ``index``, because later entries replaced it."""
+        if self._has_unknown_loss:
+            self._written_after[group] = min(index, self._written_after.get(group, index))
         if self._snapshots.get(group, -1) >= index:
             del self._snapshots[group]
 
@@ -82,6 +86,7 @@ class Losses:
     def merge(self, later: Losses) -> None:
         """Add the records lost in a later segment. Call ``apply_summary`` for that segment first."""
         self._snapshots |= later._snapshots
+        self._written_after = later._written_after | self._written_after
         if later._has_unknown_loss:
             self._has_unknown_loss = True
             self._cleared = set(later._cleared)
@@ -105,7 +110,9 @@ class Losses:
         if self._has_unknown_loss and group.group not in self._cleared:
             keep_from = group.snapshot.keep_from if group.snapshot is not None else 1
             gap = group.first_gap(keep_from, base)
-            candidates.append(base + 1 if gap is None else gap)
+            # The entries before the loss are a log that this replica once had. Later ones may continue another.
+            first_unknown = max(base + 1, self._written_after.get(group.group, group.last + 1))
+            candidates.append(first_unknown if gap is None else gap)
         gap = group.first_gap(base + 1, group.last)
         if gap is not None and candidates:
             candidates.append(gap)

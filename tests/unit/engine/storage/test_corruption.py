@@ -302,6 +302,23 @@ def test_missing_or_truncated_segment_is_reported_as_damage(tmp_path, also_missi
         assert outcome == "known" or (len(also_missing) < 2 and outcome == "found on reading")
 
 
+def test_entries_before_a_lost_segment_stay_usable_and_later_ones_do_not(tmp_path):
+    """The lost segment has replaced entries of group 2, so its log only appears to be contiguous."""
+    for records in (
+        [entry(group, index) for group in (1, 2) for index in (1, 2, 3)],
+        [entry(2, 3, 2)],
+        [entry(2, 4, 2)],
+    ):
+        log = LogHarness(tmp_path / "log")
+        log.write(*records)
+        log.log.close()
+    for path in (tmp_path / "log").glob("00000002.*"):
+        path.unlink()
+    log = LogHarness(tmp_path / "log")
+    assert (log.images[1].damaged, log.images[2].damaged) == (4, 4)
+    log.log.close()
+
+
 def test_corruption_in_an_overwritten_entry_is_not_damage(tmp_path):
     log = LogHarness(tmp_path / "log")
     log.write(*[entry(1, index) for index in range(1, 6)])
