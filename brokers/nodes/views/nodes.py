@@ -175,14 +175,20 @@ class NodesPage(Page):
         yield Part("nodes/_upgrade.html", depends_on=(context["versions"], self.feed_version))
         yield Part("nodes/_leader_distribution.html", depends_on=context["leader_distribution"])
         if "repair_disk" not in self.cluster.adapter().unsupported_capabilities:
-            yield Part("nodes/_disk_scans.html", depends_on=context["nodes"])
+            yield Rows(
+                "nodes/_disk_scans.html",
+                "nodes/_disk_scan_row.html",
+                "node",
+                context["nodes"],
+                key=lambda node: node.id,
+            )
         yield Rows("nodes/_rows.html", "nodes/_row.html", "node", context["nodes"], key=lambda node: node.id)
 
 
 class NodeOperationView(OperationView):
     """Base view for operations on the node in the URL."""
 
-    parent = "node", "node"
+    parent: ClassVar[tuple[str, ...]] = "node", "node"
 
 
 class DrainView(NodeOperationView):
@@ -225,6 +231,7 @@ class KillView(NodeOperationView):
 class ScanDiskView(NodeOperationView):
     kind = ScanDisk()
     title = gettext_lazy("Scan the disk of %s")
+    parent = ("nodes",)
 
 
 class RemoveNodeView(NodeOperationView):

@@ -327,7 +327,8 @@ class QueuePage(BaseQueuePage):
         addresses = [node.amqp for node in tuple(state.nodes.copy().values())]
         yield Part("queues/detail/_alerts.html", depends_on=self.feed_version)
         yield Part(
-            "queues/detail/_damage.html", depends_on=(context.get("damage"), context.get("damage_error"))
+            "queues/detail/_damage.html",
+            depends_on=(context["has_data_loss"], context.get("damage"), context.get("damage_error")),
         )
         yield Part("queues/detail/_metrics.html", depends_on=(queue,))
         yield Part(

@@ -93,3 +93,8 @@ def test_scan_starts_only_on_a_running_node(row: Cluster, fake: FakeCluster) -> 
     fake.put(node(3, state="down"))
     assert "not running" in plan("scan-disk", row, node="node3").refusal
     assert run_operation("scan-disk", row, node="node1").state == "done"
+
+
+def test_scan_dialog_returns_to_the_page_that_shows_the_progress(fake: FakeCluster, operator: Client) -> None:
+    response = confirm(operator, "/clusters/local/nodes/node1/scan/", {})
+    assert response["Location"] == "/clusters/local/nodes/"

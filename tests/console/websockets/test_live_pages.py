@@ -107,9 +107,12 @@ def test_added_removed_or_reordered_rows_replace_the_table(row: Cluster, fake: F
         assert any(text.startswith('<tbody id="queue-rows"') for text in renderer.render_changes())
 
 
-def test_table_rows_are_sent_separately_from_other_parts(row: Cluster, fake: FakeCluster) -> None:
+@pytest.mark.parametrize("section", ["queues", "nodes"])
+def test_table_rows_are_sent_separately_from_other_parts(
+    row: Cluster, fake: FakeCluster, create_user: Callable[[str], User], section: str
+) -> None:
     """A browser drops table rows from a fragment that mixes them with other elements."""
-    for text in Renderer(queues_page(row)).render_all():
+    for text in Renderer(resolve_live_page(f"/clusters/local/{section}/", create_user("admin"))).render_all():
         assert text.startswith("<t") == ("<tbody" in text or "<tr" in text.partition(">")[0])
 
 
