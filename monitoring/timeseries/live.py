@@ -171,6 +171,8 @@ def _replica_values(queue: Queue, node_count: int, draining: Container[str]) -> 
 def node_values(node: Node) -> Values:
     """Return one node's metrics. The collector adds the election rate, which needs two samples."""
     metrics = {} if node.joining else {"up": float(node.running)}
+    if node.data_loss:  # A node that has lost the metadata never finishes starting.
+        metrics["data_loss"] = float(len(node.data_loss))
     if not node.running:
         return metrics
     reported = {
@@ -190,7 +192,7 @@ def node_values(node: Node) -> Values:
     metrics |= {name: float(value) for name, value in reported.items() if value is not None}
     if node.damaged_records is not None:
         metrics["damage_found"] = float(node.damage_totals.get("found", 0))
-        metrics["data_loss"] = float(len(node.data_loss))
+        metrics.setdefault("data_loss", 0.0)
     if node.has_alarm("memory") is not None:
         metrics["alarm"] = float(bool(node.alarms))
     if node.memory is not None and node.memory_limit:

@@ -61,7 +61,7 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
         is_absent_by_design = metric in _OPTIONAL[kind] and ("depth" in values or "ready" in values)
         return values.get("led", 1.0) > 0 and (metric in values or is_absent_by_design)
     if kind == "node":
-        is_available = values.get("up", 1.0) > 0 or metric == "up"
+        is_available = values.get("up", 1.0) > 0 or metric in ("up", "data_loss")
     elif kind == "cluster":
         is_available = (
             values.get("answers", 1.0) > 0 or metric in _KNOWN_WHEN_UNREACHABLE

@@ -124,7 +124,7 @@ def explains(cause: GroupMember, effect: GroupMember) -> bool:
             )
         case "node", "up":
             if effect.subject_kind == "node":
-                return effect.subject == cause.subject and effect.metric != "up"
+                return effect.subject == cause.subject and effect.metric not in ("up", "data_loss")
             if effect.metric in _ELECTION_METRICS and abs(effect.began - cause.began) >= CAUSE_GRACE_S:
                 return False
             return effect.subject_kind in ("queue", "cluster") and effect.metric in _MEMBERSHIP_METRICS

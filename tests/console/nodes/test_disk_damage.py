@@ -10,6 +10,8 @@ from django.urls import reverse
 
 from brokers.models import Cluster, Operation
 from brokers.utils.formatting import percent
+from monitoring.alerts.rules.condition import is_known
+from monitoring.alerts.rules.grouping import GroupMember, explains
 from monitoring.timeseries.live import node_values
 from tests.console.dialogs import confirm, risk_values
 from tests.console.fakes.cluster import FakeCluster, node, queue
@@ -42,6 +44,14 @@ def test_nodes_page_shows_loss_repairs_and_progress(damaged: FakeCluster, operat
 def test_alert_metrics_distinguish_loss_from_repaired_damage(damaged: FakeCluster) -> None:
     values = [node_values(damaged.nodes[number]) for number in (1, 2)]
     assert [(value["data_loss"], value["damage_found"]) for value in values] == [(1, 1), (0, 2)]
+
+
+def test_loss_of_the_metadata_fires_its_own_alert_although_the_node_is_not_running() -> None:
+    values = node_values(node(1, state="starting", data_loss={"0": "the metadata is lost"}))
+    assert (values["data_loss"], is_known("node", values, "data_loss")) == (1, True)
+    assert not is_known("node", node_values(node(1, state="down")), "data_loss")
+    down, loss = GroupMember(1, 1, "node", "node1", "up"), GroupMember(2, 1, "node", "node1", "data_loss")
+    assert not explains(down, loss)
 
 
 def test_queue_page_lists_the_lost_messages(damaged: FakeCluster, operator: Client) -> None:
