@@ -278,6 +278,12 @@ class ForcedRecovery:
                 "replicated to it are undone: queues declared since then are lost, with their "
                 "messages."
             )
+            listed = {METADATA_GROUP, *(group for group, _, _ in queues)}
+            if unlisted := {group for (_, group), stamp in self._last_message.items() if stamp} - listed:
+                yield (
+                    f"Queues that have messages on disk but are not in that topology: {len(unlisted)}. "
+                    "Their names are unknown, and their logs will be deleted."
+                )
         for group, vhost, name in sorted(queues, key=lambda queue: (queue[1], queue[2])):
             survivors = groups.get(group, [])
             if not has_majority(survivors):

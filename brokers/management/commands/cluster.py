@@ -243,7 +243,8 @@ class Command(StandaloneCommand):
             raise CommandError(failure, returncode=EXIT_NOT_RUNNING)
         if "data_loss" in state:
             raise CommandError(
-                "Data is lost. To preview the salvage of a queue, run: mqconsole cluster salvage QUEUE",
+                "Data is lost. To see what can be recovered, run 'mqconsole cluster salvage QUEUE' for a queue, "
+                "or 'mqconsole cluster recover' for the metadata.",
                 returncode=EXIT_DATA_LOSS,
             )
         if waiting:
