@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Final
 
 from brokers.utils.translatable import gettext_lazy
@@ -92,3 +93,8 @@ def duration(seconds: float | None) -> str:
             major = f"{whole} " + str(_UNITS[unit])
             return major + f" {remainder // part} " + str(_UNITS[lower]) if remainder // part else major
     raise AssertionError(f"no unit for {seconds} seconds")
+
+
+def format_utc(moment: float) -> str:
+    """Format a Unix time, rounded down to whole seconds."""
+    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -46,7 +46,7 @@ from brokers.operations.parameters import ClusterParameters, Internal, Names, Pa
 from brokers.operations.risks import Risk
 from brokers.utils import plurals
 from brokers.utils.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
-from brokers.utils.formatting import duration, size
+from brokers.utils.formatting import duration, format_utc, size
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import gettext, gettext_lazy, ngettext
 from brokers.utils.translatable import gettext as _
@@ -577,10 +577,6 @@ def recovery_warnings(
         ) % {"count": f"{len(point.missing):,}", "first": point.missing[0][1]}
     if archived.cluster_name != row.name:
         yield gettext("This archive belongs to another cluster (%(name)s).") % {"name": archived.cluster_name}
-
-
-def format_utc(moment: float) -> str:
-    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def recovery_point(params: RecoveryParameters) -> tuple[ArchiveReader, RecoveryPoint]:

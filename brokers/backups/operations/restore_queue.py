@@ -20,7 +20,6 @@ from brokers.backups.manifest import SavedQueue
 from brokers.backups.operations.backup import (
     Recovery,
     RecoveryParameters,
-    format_utc,
     gap_risks,
     recovered_backup_name,
     recovery_point,
@@ -34,7 +33,7 @@ from brokers.operations.base import Job, Plan, PreconditionFailed, Step
 from brokers.operations.conservation import MessageTransfer, Tally, Transfer, recount_bounded
 from brokers.operations.parameters import Internal, QueueParameters, TransferParameters
 from brokers.utils import plurals
-from brokers.utils.formatting import size
+from brokers.utils.formatting import format_utc, size
 from brokers.utils.generators import map_yields
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import gettext as _

@@ -12,7 +12,7 @@ from django.utils import timezone
 from brokers.backups import deletion
 from brokers.backups.archive import runner as archiver
 from brokers.backups.archive.coverage import Gap
-from brokers.backups.operations.backup import Recovery, format_utc, gap_scope
+from brokers.backups.operations.backup import Recovery, gap_scope
 from brokers.backups.operations.scheduling import SetArchive
 from brokers.backups.operations.verify import VerifyBackup
 from brokers.backups.selection import build_selection
@@ -33,7 +33,7 @@ from brokers.management.common import (
 from brokers.management.options import add_parameter_options
 from brokers.models import Archive, Backup, Cluster, Operation
 from brokers.operations import runner
-from brokers.utils.formatting import size
+from brokers.utils.formatting import format_utc, size
 
 ARCHIVE_DEFAULTS: Final = {"base_hours": 6, "keep_days": 7}
 

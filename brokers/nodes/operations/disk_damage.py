@@ -28,11 +28,11 @@ from brokers.operations.parameters import NodeParameters, QueueParameters
 from brokers.operations.readback import METADATA_TIMEOUT_S
 from brokers.operations.risks import Risk
 from brokers.utils.authorization import Access
+from brokers.utils.formatting import format_utc
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
 
-MAX_RECORDS_IN_PLAN: Final = 10
 REPORT_INTERVAL_S: Final = 10.0
 
 
@@ -155,10 +155,12 @@ def plan_salvage(cluster: Cluster, params: SalvageParameters) -> Plan[SalvagePar
             )
     lines = (
         _("%(queue)s will be rebuilt from its replica on %(node)s. Intact messages: %(salvaged)s.") % values,
-        *map(_describe_record, preview.records[:MAX_RECORDS_IN_PLAN]),
         _("The intact messages keep their order, get new positions and are marked as redelivered."),
         _("Delivery counts, deduplication keys and message history are reset."),
+        *map(_describe_record, preview.records),
     )
+    if sum(record.messages or 0 for record in preview.records) < preview.lost_messages:
+        warnings.append(_("Only the first %d lost log entries are listed.") % len(preview.records))
     risks = [Risk("loss", _("Messages of %(queue)s that cannot be recovered: %(lost)s.") % values)]
     if not preview.is_exact:
         risks.append(Risk("duplication", _("Acknowledged messages may be delivered again.")))
@@ -172,6 +174,10 @@ def _format_loss(count: int, is_exact: bool) -> str:
 
 def _describe_record(record: LostRecord) -> str:
     values = {"index": record.index, "positions": record.positions}
-    if not record.positions:
-        return _("Log entry %(index)s is lost.") % values
-    return _("Log entry %(index)s is lost. Message positions: %(positions)s.") % values
+    if record.positions:
+        text = _("Log entry %(index)s is lost. Message positions: %(positions)s.") % values
+    else:
+        text = _("Log entry %(index)s is lost.") % values
+    if record.published_at is None:
+        return text
+    return join_texts(" ", (text, _("Published: %s.") % format_utc(record.published_at)))

@@ -72,6 +72,14 @@ def test_salvage_requires_accepting_the_loss(row: Cluster, damaged: FakeCluster)
     assert (operation.state, operation.step) == ("done", "Messages salvaged: 197. Messages lost: 3.")
 
 
+def test_salvage_plan_records_when_the_lost_messages_were_published(
+    row: Cluster, damaged: FakeCluster
+) -> None:
+    assert "41-43. Published: 2023-11-14 22:13:20 UTC." in plan("salvage-queue", row, **ORDERS).lines[-1]
+    damaged.node_control().damage["/", "orders"] = replace(DAMAGE, lost_messages=500)
+    assert "Only the first 1 lost" in plan("salvage-queue", row, **ORDERS).warnings[0]
+
+
 def test_salvage_waits_for_unreachable_nodes_unless_forced(row: Cluster, damaged: FakeCluster) -> None:
     damaged.node_control().damage["/", "orders"] = replace(DAMAGE, unreachable=("node3",))
     params = {**ORDERS, "accept_risks": ["loss"]}
