@@ -6,6 +6,7 @@ state.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
@@ -479,6 +480,11 @@ class Archive(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def rounded_earliest(self) -> int | None:
+        """The first restorable whole second, as a Unix time."""
+        return None if self.earliest is None else math.ceil(self.earliest.timestamp())
 
     @property
     def lag(self) -> float | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -46,6 +47,11 @@ class Gap:
     @property
     def label(self) -> str:
         return _(REASON_LABELS[self.reason])
+
+    @property
+    def rounded_end(self) -> int | None:
+        """The first whole second after the gap. Users enter the time that is shown, so it must be covered."""
+        return None if self.end is None else math.ceil(self.end)
 
     def overlaps(self, start: float, end: float) -> bool:
         """Return whether any time from ``start`` to ``end``, inclusive, is in the gap."""

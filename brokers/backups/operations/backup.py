@@ -550,14 +550,19 @@ def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, id
 
 def gap_risks(point: RecoveryPoint, queues: Selection) -> tuple[Risk, ...]:
     """Return a risk for each gap that keeps the archive from having ``queues`` at the requested time."""
-    text = _(
-        "The archive does not cover the requested time for %(queues)s: %(reason)s. The result would be older or "
-        "incomplete. Choose a time up to %(start)s or after the gap."
-    )
-    return tuple(
-        Risk("loss", text % {"queues": gap_scope(gap), "reason": gap.label, "start": format_utc(gap.start)})
-        for gap in point.gaps_of(queues)
-    )
+    return tuple(Risk("loss", _describe_gap(gap)) for gap in point.gaps_of(queues))
+
+
+def _describe_gap(gap: Gap) -> str:
+    return _(
+        "The archive does not cover the requested time. It has a gap from %(start)s to %(end)s (%(queues)s: "
+        "%(reason)s). The result would be older or incomplete. Choose a time outside the gap."
+    ) % {
+        "start": format_utc(gap.start),
+        "end": _("now") if gap.rounded_end is None else format_utc(gap.rounded_end),
+        "queues": gap_scope(gap),
+        "reason": gap.label,
+    }
 
 
 def gap_scope(gap: Gap) -> str:

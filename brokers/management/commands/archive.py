@@ -114,11 +114,11 @@ class Command(ClusterCommand):
             self.stdout.write(
                 f"{row['name']}  {state}  {recovery_point}  {size(row['written'])} written  {row['problem']}"
             )
-            if archive.earliest and archive.complete:
-                start, end = (format_utc(at.timestamp()) for at in (archive.earliest, archive.complete))
+            if archive.rounded_earliest and archive.complete:
+                start, end = format_utc(archive.rounded_earliest), format_utc(archive.complete.timestamp())
                 self.stdout.write(f"  covers {start} to {end}, timeline {archive.timeline}")
             for gap in map(Gap.from_json, archive.gaps):
-                end = "now" if gap.end is None else format_utc(gap.end)
+                end = "now" if gap.rounded_end is None else format_utc(gap.rounded_end)
                 self.stdout.write(f"  gap {format_utc(gap.start)} to {end}, {gap_scope(gap)}: {gap.label}")
 
     def _latest_archive(self, cluster: Cluster) -> Archive:

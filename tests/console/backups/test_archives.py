@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Generator
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -297,15 +298,21 @@ def test_time_in_an_outage_is_refused_unless_the_risk_is_accepted(
     at = (timezone.now() - timedelta(seconds=100)).isoformat()
     for command in (("archive", "recover"), ("restore", "--archive", name, "--dry-run")):
         with pytest.raises(
-            CommandError, match="does not cover the requested time for all queues.*--accept-risk loss"
+            CommandError, match="does not cover the requested time.*all queues.*--accept-risk loss"
         ):
             call_command(*command, "--at", at)
     call_command("archive", "recover", "--at", at, "--accept-risk", "loss")
     output = capsys.readouterr()
     assert ("3 messages" in output.out, "Warning: The archive does not cover" in output.err) == (True, True)
     call_command("archive", "status")
-    assert "all queues: archiving was interrupted" in capsys.readouterr().out
+    status = capsys.readouterr().out
+    assert "all queues: archiving was interrupted" in status
     assert "archiving was interrupted" in viewer.get(BACKUPS_URL).content.decode()
+    archive = row.archives.get()
+    start, gap_end = re.findall(r"(?:covers|gap .* to) (\S+ \S+) UTC", status)
+    assert archive.earliest is not None
+    assert datetime.fromisoformat(f"{start}Z") >= archive.earliest
+    assert datetime.fromisoformat(f"{gap_end}Z").timestamp() >= archive.gaps[0]["end"]
 
 
 def test_restore_finds_an_archive_in_its_own_store_by_name(
