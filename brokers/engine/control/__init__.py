@@ -30,7 +30,8 @@ The types are defined in ``damage_rows``.
     List the called node's replicas that need a record without an intact copy.
 
 ``salvage_queue {vhost?, name, kind?, dry_run? (false), force? (false)}`` -> ``SalvageResult``
-    Rebuild a fenced queue from its intact messages. ``force`` proceeds although a replica is unreachable.
+    Rebuild a fenced queue from its intact messages. ``force`` proceeds although a minority of the replicas is
+    unreachable. Without a reachable majority, the call fails with ``conflict``, also with ``force``.
 
 Nodes call ``entry_copies``, ``salvage_plan`` and ``salvage_replica`` on each other.
 

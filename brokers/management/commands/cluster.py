@@ -102,7 +102,9 @@ class Command(StandaloneCommand):
         salvage.add_argument("name", metavar="QUEUE", help="name of the queue")
         salvage.add_argument("--vhost", default="/", help="its virtual host (default: /)")
         salvage.add_argument("--delayed", action="store_true", help="QUEUE is a delayed exchange")
-        salvage.add_argument("--force", action="store_true", help="do not wait for unreachable nodes")
+        salvage.add_argument(
+            "--force", action="store_true", help="do not wait for an unreachable minority of the replicas"
+        )
         salvage.add_argument("--yes", action="store_true", help="accept the loss instead of only showing it")
 
         rotation = subcommands.add("rotate", "replace a credential on all running nodes")
