@@ -7,7 +7,7 @@ state is built, so that even a single node loses no more than the messages in a 
 
 The file starts with the segment's header. One item follows for each record::
 
-    u32 offset of the record | the record's header | u32 length | payload, or its start | u32 crc32 of that
+    u32 offset of the record | the record's header | u32 length | payload, or its head | u32 crc32 of that
 
 An item is written after its record is synced, so it proves that the record was durable. No confirm waits for this
 file, so it may lack any item.
@@ -23,11 +23,11 @@ from typing import NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from brokers.engine.core.queue.entries import BULK_KINDS, TABLE_OFFSET
+from brokers.engine.core.queue.entries import BULK_KINDS, strip_messages
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.batch import Batch
-from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk
+from brokers.engine.storage.disk import DISK_FULL_ERRNOS, Disk, read_file
 
 SUFFIX = ".copy"
 
@@ -36,7 +36,7 @@ _ITEM_HEAD = Struct(f">I{fmt.HEADER_BYTES}sI")
 
 
 class RecordCopy(NamedTuple):
-    """A record's header, and its payload or the start of it. ``payload`` is empty if that copy is corrupt."""
+    """A record's header, and its payload or the head of it. ``payload`` is empty if that copy is corrupt."""
 
     header: fmt.Header
     payload: bytes
@@ -46,10 +46,10 @@ class RecordCopy(NamedTuple):
         return len(self.payload) == self.header.length
 
 
-def copied_size(group: int, kind: int, payload: bytes) -> int:
-    """Return how many bytes of an entry's payload are copied: all, or only the head of a batch of messages."""
+def copied_part(group: int, kind: int, payload: bytes) -> bytes:
+    """Return the part of an entry's payload that is copied: all, or only the head of a batch of messages."""
     is_bulk = kind == KIND_DATA and group != METADATA_GROUP and payload and payload[0] in BULK_KINDS
-    return TABLE_OFFSET if is_bulk else len(payload)
+    return strip_messages(payload) if is_bulk else payload
 
 
 def pack_copy(offset: int, header: bytes, payload: bytes) -> bytes:
@@ -60,7 +60,7 @@ def pack_batch_copies(batch: Batch) -> Iterator[bytes]:
     """Yield the items for the records of ``batch`` and for its trailer."""
     for (item, offset, _), header in zip(batch.placed_items, batch.headers, strict=True):
         if isinstance(item, Entry):
-            payload = item.payload[: copied_size(item.group, item.kind, item.payload)]
+            payload = copied_part(item.group, item.kind, item.payload)
         else:
             payload = b"".join(item.frame.parts)
         yield pack_copy(offset, header, payload)
@@ -81,7 +81,8 @@ def append_copies(disk: Disk, segment_path: Path, salt: int, items: Iterable[byt
         try:
             size = os.fstat(fd).st_size
             header = b"" if size else fmt.pack_segment_header(number, salt)
-            disk.write(fd, (b"".join((header, *items)),), size)
+            if data := b"".join((header, *items)):
+                disk.write(fd, (data,), size)
             if sync:
                 disk.sync_all(fd, path)
         finally:
@@ -99,11 +100,15 @@ def read_salt(segment_path: Path) -> int | None:
 
 def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
     """Return the intact copies of a segment's records, by offset."""
+    return dict(iter_copies(segment_path, salt))
+
+
+def iter_copies(segment_path: Path, salt: int) -> Iterator[tuple[int, RecordCopy]]:
+    """Yield the items of ``read_copies`` one at a time."""
     try:
-        data = copy_path(segment_path).read_bytes()
+        data = read_file(copy_path(segment_path))
     except FileNotFoundError:
-        return {}
-    copies: dict[int, RecordCopy] = {}
+        return
     start = fmt.SEGMENT_HEADER_BYTES
     while (start := data.find(fmt.RECORD_MAGIC, start + _U32.size) - _U32.size) > 0:
         payload_start = start + _ITEM_HEAD.size
@@ -117,6 +122,5 @@ def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
         end = payload_start + length
         payload = data[payload_start:end]
         is_intact = data[end : end + _U32.size] == _U32.pack(crc32(payload))
-        copies[offset] = RecordCopy(header, payload if is_intact else b"")
+        yield offset, RecordCopy(header, payload if is_intact else b"")
         start = end + _U32.size if is_intact else payload_start
-    return copies

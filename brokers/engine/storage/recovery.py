@@ -77,7 +77,8 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve, synced
     """
     # A segment's other files are deleted before it, so they prove that it must exist.
     patterns = ("*.log", "*.idx", "*" + copies.SUFFIX)
-    numbers = sorted({int(path.stem) for pattern in patterns for path in folder.glob(pattern)})
+    stems = {path.stem for pattern in patterns for path in folder.glob(pattern)}
+    numbers = sorted({int(stem) for stem in stems if stem.isdecimal()})
     for number in numbers:
         fmt.read_segment_header(log_path(folder, number))
     for path in folder.glob("*" + TEMP_SUFFIX):
@@ -161,6 +162,7 @@ def _restore_size(
     catalog.mark_suspect(path)
     fd = disk.open(path, os.O_RDWR | os.O_CREAT)
     try:
+        disk.erase_unreadable(fd, 0, fmt.SEGMENT_HEADER_BYTES)
         disk.write(fd, (fmt.pack_segment_header(int(path.stem), salt),), 0)
         disk.truncate(fd, max(size, os.fstat(fd).st_size))
         disk.sync_all(fd, path)
@@ -174,6 +176,7 @@ def _scan_file(
 ) -> ScanResult:
     fd = disk.open(path, os.O_RDWR)
     try:
+        disk.erase_unreadable(fd, 0, os.fstat(fd).st_size)
         with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as data:
             result = scan(data, path, salt, record_copies, last=is_last, synced=synced)
             missing_copies = list(_pack_missing_copies(data, salt, result, record_copies))
@@ -200,7 +203,7 @@ def _pack_missing_copies(
             start = offset + fmt.HEADER_BYTES
             payload = b"" if header.type == fmt.BATCH else data[start : start + header.length]
             if header.type == fmt.ENTRY:
-                payload = payload[: copies.copied_size(header.group, header.kind, payload)]
+                payload = copies.copied_part(header.group, header.kind, payload)
             yield copies.pack_copy(offset, fmt.repack_header(header, salt + offset), payload)
 
 

@@ -21,6 +21,7 @@ def test_report_counts_the_queues_that_the_damaged_topology_does_not_have(
         "verify_log": [[0, 0], [1, 1000], [2, 2000], [3, 0]],
         "survivors": {
             "linked": [],
+            "damaged_records": 1,
             "nodes": {"node1": 1},
             "queues": [[1, "/", "orders"]],
             "survivors": [Survivor(group, 1, 1, 10, 1, (1,), group == 0, 0) for group in range(4)],
