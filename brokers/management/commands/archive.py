@@ -12,7 +12,7 @@ from django.utils import timezone
 from brokers.backups import deletion
 from brokers.backups.archive import runner as archiver
 from brokers.backups.archive.coverage import Gap
-from brokers.backups.operations.backup import Recovery, format_utc, gap_scope
+from brokers.backups.operations.backup import Recovery, gap_scope
 from brokers.backups.operations.scheduling import SetArchive
 from brokers.backups.operations.verify import VerifyBackup
 from brokers.backups.selection import build_selection
@@ -33,7 +33,7 @@ from brokers.management.common import (
 from brokers.management.options import add_parameter_options
 from brokers.models import Archive, Backup, Cluster, Operation
 from brokers.operations import runner
-from brokers.utils.formatting import size
+from brokers.utils.formatting import format_utc, size
 
 ARCHIVE_DEFAULTS: Final = {"base_hours": 6, "keep_days": 7}
 
@@ -114,11 +114,11 @@ class Command(ClusterCommand):
             self.stdout.write(
                 f"{row['name']}  {state}  {recovery_point}  {size(row['written'])} written  {row['problem']}"
             )
-            if archive.earliest and archive.complete:
-                start, end = (format_utc(at.timestamp()) for at in (archive.earliest, archive.complete))
+            if archive.rounded_earliest and archive.complete:
+                start, end = format_utc(archive.rounded_earliest), format_utc(archive.complete.timestamp())
                 self.stdout.write(f"  covers {start} to {end}, timeline {archive.timeline}")
             for gap in map(Gap.from_json, archive.gaps):
-                end = "now" if gap.end is None else format_utc(gap.end)
+                end = "now" if gap.rounded_end is None else format_utc(gap.rounded_end)
                 self.stdout.write(f"  gap {format_utc(gap.start)} to {end}, {gap_scope(gap)}: {gap.label}")
 
     def _latest_archive(self, cluster: Cluster) -> Archive:
