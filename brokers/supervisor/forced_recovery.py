@@ -188,6 +188,11 @@ class ForcedRecovery:
             self._echo(
                 "A log is damaged or outdated. Unreadable data is dropped: keep a copy of MQ_HOME/cluster.\n"
             )
+        if any(response["damaged_records"] for response in responses.values()):
+            self._echo(
+                "A log has damaged records. A queue that needs one stays fenced until you salvage it: see "
+                "'mqconsole cluster status' after the recovery.\n"
+            )
         if not confirmed:
             self._echo(
                 "Nothing was changed. To recover, run this command again with --yes. This closes "
@@ -278,6 +283,12 @@ class ForcedRecovery:
                 "replicated to it are undone: queues declared since then are lost, with their "
                 "messages."
             )
+            listed = {METADATA_GROUP, *(group for group, _, _ in queues)}
+            if unlisted := {group for (_, group), stamp in self._last_message.items() if stamp} - listed:
+                yield (
+                    f"Queues that have messages on disk but are not in that topology: {len(unlisted)}. "
+                    "Their names are unknown, and their logs will be deleted."
+                )
         for group, vhost, name in sorted(queues, key=lambda queue: (queue[1], queue[2])):
             survivors = groups.get(group, [])
             if not has_majority(survivors):

@@ -10,6 +10,8 @@ from django.urls import reverse
 
 from brokers.models import Cluster, Operation
 from brokers.utils.formatting import percent
+from monitoring.alerts.rules.condition import is_known
+from monitoring.alerts.rules.grouping import GroupMember, explains
 from monitoring.timeseries.live import node_values
 from tests.console.dialogs import confirm, risk_values
 from tests.console.fakes.cluster import FakeCluster, node, queue
@@ -44,6 +46,14 @@ def test_alert_metrics_distinguish_loss_from_repaired_damage(damaged: FakeCluste
     assert [(value["data_loss"], value["damage_found"]) for value in values] == [(1, 1), (0, 2)]
 
 
+def test_loss_of_the_metadata_fires_its_own_alert_although_the_node_is_not_running() -> None:
+    values = node_values(node(1, state="starting", data_loss={"0": "the metadata is lost"}))
+    assert (values["data_loss"], is_known("node", values, "data_loss")) == (1, True)
+    assert not is_known("node", node_values(node(1, state="down")), "data_loss")
+    down, loss = GroupMember(1, 1, "node", "node1", "up"), GroupMember(2, 1, "node", "node1", "data_loss")
+    assert not explains(down, loss)
+
+
 def test_queue_page_lists_the_lost_messages(damaged: FakeCluster, operator: Client) -> None:
     html = operator.get(QUEUE_URL).content.decode()
     assert "41-43" in html
@@ -60,6 +70,14 @@ def test_salvage_requires_accepting_the_loss(row: Cluster, damaged: FakeCluster)
     assert "--accept-risk loss" in plan("salvage-queue", row, **ORDERS).refusal
     operation = run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"])
     assert (operation.state, operation.step) == ("done", "Messages salvaged: 197. Messages lost: 3.")
+
+
+def test_salvage_plan_records_when_the_lost_messages_were_published(
+    row: Cluster, damaged: FakeCluster
+) -> None:
+    assert "41-43. Published: 2023-11-14 22:13:20 UTC." in plan("salvage-queue", row, **ORDERS).lines[-1]
+    damaged.node_control().damage["/", "orders"] = replace(DAMAGE, lost_messages=500)
+    assert "Only the first 1 lost" in plan("salvage-queue", row, **ORDERS).warnings[0]
 
 
 def test_salvage_waits_for_unreachable_nodes_unless_forced(row: Cluster, damaged: FakeCluster) -> None:
@@ -93,3 +111,8 @@ def test_scan_starts_only_on_a_running_node(row: Cluster, fake: FakeCluster) -> 
     fake.put(node(3, state="down"))
     assert "not running" in plan("scan-disk", row, node="node3").refusal
     assert run_operation("scan-disk", row, node="node1").state == "done"
+
+
+def test_scan_dialog_returns_to_the_page_that_shows_the_progress(fake: FakeCluster, operator: Client) -> None:
+    response = confirm(operator, "/clusters/local/nodes/node1/scan/", {})
+    assert response["Location"] == "/clusters/local/nodes/"

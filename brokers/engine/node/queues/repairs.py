@@ -57,6 +57,10 @@ MAX_REPORTED_RECORDS = 100
 
 _ABSENT = "absent"
 """The answer of a replica that has never stored the entry."""
+_LOST_LOG_END = (
+    "the end of the log was destroyed or rolled back, so any queue may lack confirmed messages; publish them again "
+    "or restore a backup, then restart the node to clear this report"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -127,6 +131,8 @@ class Repairs(Api):
         self._abstaining: set[int] = set()
         self._leaderless: set[int] = set()
         """The groups that had lost records and had no leader in the previous round."""
+        self._requested: dict[int, int] = {}
+        """For each group, an entry that another replica has asked for and that this one has not received."""
         self._settled_at: dict[Fault, int] = {}
         """For each lost entry that holds only history, the applied index at which that was first true."""
         self.heads: dict[Fault, bytes] = {}
@@ -135,7 +141,8 @@ class Repairs(Api):
     @property
     def data_loss(self) -> dict[str, str]:
         """See ``rows.Node.data_loss``."""
-        return {
+        losses = {str(METADATA_GROUP): _LOST_LOG_END} if self._replication.has_lost_log_end else {}
+        return losses | {
             str(group): f"{self._name(group)}: {loss.description}" for group, loss in self._losses.items()
         }
 
@@ -149,7 +156,8 @@ class Repairs(Api):
             return
         self._found_count = self._log.damage_totals["found"]
         self._next_round_at = self._scheduler.now() + RETRY_INTERVAL_S
-        if self._log.fault_count or self.heads or self._losses or self._replication.multi.damaged_count:
+        has_damage = self._log.fault_count or self.heads or self._replication.multi.damaged_count
+        if has_damage or self._losses or self._requested:
             self._task = self._scheduler.loop.create_task(self.run_round())
             self._task.add_done_callback(self._scheduler.fail_on_error)
 
@@ -168,6 +176,12 @@ class Repairs(Api):
             leaderless = {group for group in multi.damaged_groups if multi.leader_of(group) is None}
             groups = {fault.group for fault in faults} | (leaderless & self._leaderless)
             self._leaderless = leaderless
+            self._requested = {
+                group: index
+                for group, index in self._requested.items()
+                if multi.has(group) and multi.status(group).applied < index
+            }
+            groups |= {group for group in self._requested if self._is_blocked(group)}
             by_group = {group: list(items) for group, items in groupby(self.heads, lambda fault: fault.group)}
             for group in sorted(groups | self._losses.keys() | self._abstaining):
                 await self._repair_group(group, by_group.get(group, []))
@@ -222,10 +236,21 @@ class Repairs(Api):
         records = (
             [] if should_abstain else await self._handle_lost(group, lost, is_final=not answers.unreachable)
         )
+        if not records and self._is_blocked(group):
+            records = [describe_lost_record(self._requested[group], None, b"")]
         self._report(group, self._describe_loss(group, records, answers))
         if multi.has(group):
             multi.resume_replication(group)
             self._queues.resume_after_repair(group)
+
+    def _is_blocked(self, group: int) -> bool:
+        """Return whether this replica lags behind an entry that its leader has lost.
+
+        It cannot catch up, so it must be fenced too. Otherwise the queue could not be salvaged.
+        """
+        leader = self._replication.multi.leader_of(group)
+        is_leader_fenced = leader != self._local.me.id and leader in self._queues.fences.fenced_nodes(group)
+        return group in self._requested and is_leader_fenced
 
     def _members(self, group: int) -> set[int]:
         multi, info = self._replication.multi, self._state.by_group.get(group)
@@ -285,6 +310,8 @@ class Repairs(Api):
         if not multi.has(group):
             return {"entries": [None] * len(wanted), "is_damaged": False}
         status = multi.status(group)
+        if wanted and wanted[0][0] > status.commit:
+            self._requested[group] = wanted[0][0]
         absent_from = None if status.damaged else status.commit + 1
         copies = await asyncio.to_thread(
             self._read_copies, group, wanted, number(params, "skip", low=0), absent_from
@@ -337,9 +364,6 @@ class Repairs(Api):
                     self._found_count = -1  # Examine the entry again as soon as it is applied.
                 elif fault.index == stalled_at or (multi.is_leader(group) and fault.index > status.commit):
                     needed.append(describe_lost_record(fault.index, None, head))
-                    if is_final and group == METADATA_GROUP:
-                        # A forced recovery restarts the node, and then continues from the entries before this one.
-                        self._log.mark_damaged([group], first=fault.index)
             elif replica is not None and (runs := unsettled_in_entry(replica.state, fault.index)):
                 # A replica that is still replaying its log may be about to settle the messages.
                 if group in self._losses or replica.leader or (status.leader and applied >= status.commit):
