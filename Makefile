@@ -9,7 +9,7 @@ IMAGE ?= mqconsole
 CONTAINER_ENGINE ?= $(if $(shell command -v docker),docker,podman)
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test pytest test-integration soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test pytest test-integration test-extended soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
@@ -18,6 +18,7 @@ help:
 	@echo "make setup  create the virtual environment in $(VENV) and install the dependencies"
 	@echo "make test   run the linters and the fast test tier; needs no root and no system packages"
 	@echo "make test-integration  test with real clusters, a browser and RabbitMQ; reports missing prerequisites"
+	@echo "make test-extended  run the remaining RabbitMQ, Compose, Kubernetes and systemd tests; needed when that code changes"
 	@echo "make soak   run fault injection and older RabbitMQ releases (hours); SEED=n reproduces a run, SEEDS=n sets its length"
 	@echo "make lint   run the linters"
 	@echo "make bench  benchmark beside RabbitMQ 4.2 (about 25 minutes) and update docs/performance.md; BENCH_ARGS=--help lists options"
@@ -95,11 +96,11 @@ test: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 pytest: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 	+@$(PYTEST) --tier fast $(PARALLEL) --durations=10 $(PYTEST_ARGS)
 
-test-integration: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
+test-integration test-extended: test-%: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
 	@sh requirements/debian.sh integration
 	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
 	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
-	@$(PYTEST) --tier integration $(PARALLEL) --durations=25 $(PYTEST_ARGS)
+	@$(PYTEST) --tier $* $(PARALLEL) --durations=25 $(PYTEST_ARGS)
 
 # The reference release for tests and benchmarks. MQ_RABBITMQ_DIR selects an existing installation instead.
 rabbitmq: $(VENV)/.dev-installed

@@ -1,6 +1,6 @@
 """A pytest plugin that assigns every test to exactly one tier and selects a tier with ``--tier``.
 
-A test belongs to the tier of its folder, unless an ``integration`` or ``soak`` marker moves it to a later tier.
+A test belongs to the tier of its folder, unless a marker with the name of a later tier moves it there.
 See docs/testing.md.
 """
 
@@ -13,8 +13,9 @@ import pytest
 
 FAST: Final = "fast"
 INTEGRATION: Final = "integration"
+EXTENDED: Final = "extended"
 SOAK: Final = "soak"
-TIERS: Final = (FAST, INTEGRATION, SOAK)
+TIERS: Final = (FAST, INTEGRATION, EXTENDED, SOAK)
 ALL: Final = "all"
 
 FOLDER_TIERS: Final = {
@@ -40,7 +41,7 @@ def selected_tier(config: pytest.Config) -> str:
 
 def tier_of(item: pytest.Item) -> str:
     """Return the latest tier among the test's folder and markers."""
-    marked = [tier for tier in (INTEGRATION, SOAK) if item.get_closest_marker(tier)]
+    marked = [tier for tier in TIERS[1:] if item.get_closest_marker(tier)]
     return max([FOLDER_TIERS[_folder_of(item.path, item.config)], *marked], key=TIERS.index)
 
 
@@ -59,7 +60,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for tier in (INTEGRATION, SOAK):
+    for tier in TIERS[1:]:
         config.addinivalue_line("markers", f"{tier}: moves a test to the {tier} tier")
 
 

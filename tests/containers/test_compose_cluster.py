@@ -22,6 +22,8 @@ from tests.containers.podman import Podman, execute
 from tests.containers.traffic import Traffic
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.extended
+
 NODES: Final = ("node1", "node2", "node3")
 CLUSTER: Final = ("mqconsole", "cluster")
 NEXT_RELEASE: Final = "99.0.0"

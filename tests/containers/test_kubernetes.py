@@ -25,6 +25,8 @@ from tests.containers.podman import Podman
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
 
+pytestmark = pytest.mark.extended
+
 IMAGE: Final = "localhost/mqconsole:1"
 NEXT_IMAGE: Final = "localhost/mqconsole:2"
 # The default requests do not fit on a small test machine.

@@ -17,6 +17,8 @@ from tests.containers.podman import Container, Podman
 from tests.containers.traffic import Traffic
 from tests.timeouts import until, until_ready
 
+pytestmark = pytest.mark.extended
+
 HOSTS: Final = ("mq1", "mq2", "mq3")
 UNIT: Final = "mqconsole-cluster"
 AS_SERVICE: Final = "set -a; . /etc/mqconsole/env; runuser -u mqconsole -- mqconsole"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import pytest
 
@@ -22,13 +22,23 @@ from tests.cluster.harness import free_base_port, remove_home
 from tests.peers.clients import FailingClients, require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
+SMOKE_MODULES: Final = (
+    *("test_definitions", "test_differential", "test_history", "test_management_api", "test_message_safety"),
+    *("test_rabbitmq_backups", "test_rabbitmq_dead_letters", "test_rabbitmq_message_backups"),
+    *("test_rabbitmq_tail", "test_rabbitmq_tasks", "test_rabbitmq_topology"),
+)
+"""The modules whose RabbitMQ tests run in CI. Those of the others belong to the extended tier."""
 
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all tests in this directory as requiring RabbitMQ."""
+    """Mark all tests in this directory as requiring RabbitMQ, and assign their tier."""
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents:
             item.add_marker(pytest.mark.rabbitmq)
+            if item.path.stem not in SMOKE_MODULES and "embedded" not in item.name:
+                item.add_marker(pytest.mark.extended)
 
 
 @pytest.fixture(scope="package", autouse=True)

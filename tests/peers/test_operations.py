@@ -556,7 +556,7 @@ def _(trial: Trial) -> None:
 @example("salvage-queue")
 def _(trial: Trial) -> None:
     _fill_and_get_leader(trial)
-    trial.run(vhost=VHOST, name=trial.kind, accept_risks=["loss"])  # An intact queue is never rebuilt.
+    trial.run(vhost=VHOST, name=trial.kind)  # An intact queue is never rebuilt.
 
 
 @example("set-auto-rebalance")

@@ -25,6 +25,8 @@ def test_release(release): pass
 CLUSTER_TESTS: Final = """
 import pytest
 def test_cluster(): pass
+@pytest.mark.extended
+def test_deployment(): pass
 @pytest.mark.integration
 @pytest.mark.soak
 def test_chaos(): pass
@@ -119,6 +121,7 @@ def names(result: pytest.RunResult, label: str) -> set[str]:
     [
         ((), {"test_fast", "test_release[new]"}),
         (("--tier", "integration"), {"test_moved", "test_cluster"}),
+        (("--tier", "extended"), {"test_deployment"}),
         (("--tier", "soak"), {"test_release[old]", "test_chaos"}),
         (("tests/cluster/test_b.py::test_chaos",), {"test_chaos"}),
     ],
