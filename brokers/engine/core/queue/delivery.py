@@ -42,12 +42,34 @@ class UnreadyBytes:
         self.total = 0
         self.get_body_sizes = get_body_sizes
         self._sizes: dict[int, int] = {}
+        self.overestimate = 0
+        """The bytes in ``QueueState.bytes`` that belong to no message. Removals of exact sizes do not change it."""
+        self.uncounted: IntervalSet | None = None
+        """The messages that a recount of the ready bytes has yet to read. None if no recount has started."""
+        self._unexplained = 0
+
+    def start_recount(self, ready: IntervalSet, estimate: int) -> None:
+        """Start comparing ``estimate`` with the real size of the ``ready`` messages."""
+        self.uncounted, self._unexplained, self.overestimate = ready, estimate, 0
+
+    def recount(self, first: int, sizes: list[int]) -> None:
+        """Report the sizes of the messages from position ``first`` on to the recount in progress."""
+        if self.uncounted:
+            for low, high in self.uncounted.remove(first, first + len(sizes)):
+                self._unexplained -= sum(sizes[low - first : high - first])
+            if not self.uncounted:
+                self.overestimate = max(0, self._unexplained)
+
+    def discard_recount(self) -> None:
+        self.uncounted, self.overestimate = None, 0
 
     def add(self, first: int, end: int) -> None:
         """Count the messages at positions [first, end) as not ready."""
         if all(position in self._sizes for position in range(first, end)):
             return
-        for position, size in enumerate(self.get_body_sizes(first, end), first):
+        sizes = self.get_body_sizes(first, end)
+        self.recount(first, sizes)  # The messages may leave the log before the recount reaches them.
+        for position, size in enumerate(sizes, first):
             if position not in self._sizes:
                 self._sizes[position] = size
                 self.total += size
@@ -56,6 +78,8 @@ class UnreadyBytes:
         """Account for a purge of ``body_bytes`` from position ``first`` on, without reading the messages."""
         self._sizes[first] = self._sizes.get(first, 0) + body_bytes
         self.total += body_bytes
+        if self.uncounted:
+            self.discard_recount()
 
     def remove(self, first: int, end: int) -> None:
         """Stop counting the messages at positions [first, end), which are ready again."""
@@ -147,8 +171,31 @@ class Dispatcher:
 
     @property
     def ready_bytes(self) -> int:
-        """The body size of the ready messages. Exact only if ``unready`` is set."""
-        return max(0, self.state.bytes - (self.unready.total if self.unready is not None else 0))
+        """The body size of the ready messages. It can be too high until ``recount_ready_bytes`` has finished."""
+        unready = self.unready
+        return max(0, self.state.bytes - (unready.total + unready.overestimate if unready is not None else 0))
+
+    def recount_ready_bytes(self) -> bool:
+        """Correct ``ready_bytes`` by reading the ready messages once. Return whether that has finished.
+
+        A queue without a byte limit only estimates its size, and the error remains until the queue is empty.
+        """
+        state, unready = self.state, self.unready
+        if unready is None:
+            return True
+        if unready.uncounted is None:
+            ready = IntervalSet(0, state.settled.gaps(0, state.next_position))
+            for runs in (self.held.runs(), self.parked.runs(), self.settling.runs(), to_runs(state.dying)):
+                for run in runs:
+                    ready.remove(*run)
+            unready.start_recount(ready, self.ready_bytes)
+        while unready.uncounted:
+            first, end = next(unready.uncounted.runs())
+            _, base, size = state.locate(first)
+            unready.recount(first, unready.get_body_sizes(first, min(end, base + size)))
+            if self.is_out_of_time():
+                break
+        return not unready.uncounted
 
     @property
     def unavailable(self) -> int:
@@ -294,6 +341,10 @@ class Dispatcher:
                 self.groups.on_removed(*run)
         if self.unready is not None:
             self.unready.drop(body_bytes)
+            if not self.state.messages:
+                self.unready.start_recount(IntervalSet(), 0)
+            elif body_bytes < 0:  # The removal was proposed before the queue had a byte limit.
+                self.unready.discard_recount()
 
     def park(self, ranges: Iterable[Run]) -> None:
         """Withhold the just rejected or ready messages in ``ranges`` from delivery until ``unpark``."""

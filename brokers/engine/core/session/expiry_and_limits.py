@@ -375,15 +375,17 @@ class ExpiryAndLimits:
             excess = dispatcher.ready - settings.max_length
             if excess > 0:
                 dropped += dispatcher.drop_head(min(excess, MAX_DROPS_PER_ITERATION))
-        if settings.max_bytes is not None:
-            while dispatcher.ready and dispatcher.ready_bytes > settings.max_bytes:
+        is_recounting = False
+        if settings.max_bytes is not None and dispatcher.ready_bytes > settings.max_bytes:
+            is_recounting = not dispatcher.recount_ready_bytes()
+            while not is_recounting and dispatcher.ready and dispatcher.ready_bytes > settings.max_bytes:
                 head_runs = dispatcher.drop_head(1)
                 dropped += head_runs
                 if not head_runs or len(dropped) >= MAX_DROPS_PER_ITERATION or dispatcher.is_out_of_time():
                     break
         if dropped:
             self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
-        return bool(dropped)
+        return bool(dropped) or is_recounting
 
     def _check_queue_expiry(self, expires: int, consumers: int) -> None:
         if self._used or consumers:

@@ -479,6 +479,33 @@ def test_bytes_drop_head() -> None:
     assert (queue.ready, queue.state.bytes) == (2, 5)
 
 
+@pytest.mark.parametrize("has_new_leader", [False, True])
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_a_new_byte_limit_drops_by_the_real_size(has_new_leader: bool, is_slow: bool) -> None:
+    """Without a limit, an ack subtracts the average size, which is too little for a large message."""
+    queue = Queue()
+    queue.publish(b"x" * 1000)
+    for _ in range(6):
+        queue.publish(b"12345")
+    queue.consume(credit=1)
+    queue.settle(ACK, 0)
+    queue.wait(ACK_INTERVAL_MS)
+    queue.leader.receive(NODE, m.Detach(1, 1, True))
+    queue.run_until_idle()
+    if has_new_leader:
+        queue.fail_over()
+    queue.leader.dispatcher.is_out_of_time = lambda: is_slow
+    queue.leader.limits.configure(QueueSettings(max_bytes=30))
+    queue.leader.pump(queue.now)
+    queue.publish(b"123")
+    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 28)
+
+    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.run_until_idle()
+    queue.publish(*[b"12345"] * 7)
+    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 30)
+
+
 def test_bytes_reject_publish() -> None:
     queue = Queue(max_length_bytes=10, overflow="reject-publish")
     queue.publish(b"x" * 6, b"y" * 4, b"z")
