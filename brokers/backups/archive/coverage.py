@@ -67,6 +67,20 @@ def latest_covered(gaps: Iterable[Gap], moment: float) -> float:
     return moment
 
 
+def retention_start(gaps: Sequence[Gap], moment: float, retention_s: float) -> float:
+    """Return the earliest time to retain at ``moment``.
+
+    Outages do not count toward ``retention_s``, because a clock that jumps forward looks like one.
+    """
+    start = moment - retention_s
+    # Merged gaps include archived time, and could grow so that nothing is ever pruned.
+    if len(gaps) < MAX_CLOSED_GAPS:
+        for gap in sorted(gaps, key=lambda gap: gap.start, reverse=True):
+            if gap.reason == "outage" and gap.end is not None and gap.end > start:
+                start -= gap.end - gap.start
+    return start
+
+
 def advance(
     gaps: Sequence[Gap], previous: float, moment: float, lagging: Mapping[Key, Reason]
 ) -> tuple[Gap, ...]:

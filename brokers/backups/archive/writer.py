@@ -25,7 +25,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.logs import METADATA_GROUP, LoggedQueue, LogHead, TopologySnapshot
 from brokers.backups.archive.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
 from brokers.backups.archive.chunks import RoundFile, chunk_path
-from brokers.backups.archive.coverage import ALL_QUEUES, MAX_STALENESS_S, Gap, Key, Reason
+from brokers.backups.archive.coverage import ALL_QUEUES, MAX_STALENESS_S, Gap, Key, Reason, retention_start
 from brokers.backups.archive.log_reader import EntryCompacted, LogReader
 from brokers.backups.archive.manifest import BaseSnapshot, Round, TrackStart
 from brokers.backups.archive.manifest_writer import ManifestWriter
@@ -198,7 +198,8 @@ class Archiver:
         self._written = declared
         if time.monotonic() >= self._next_prune_at:
             self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
-            prune(self._store, self._keys, manifest, moment - settings.retention_s, self._folders_in_progress)
+            since = retention_start(manifest.head.gaps, moment, settings.retention_s)
+            prune(self._store, self._keys, manifest, since, self._folders_in_progress)
         head, queues = manifest.head, len(manifest.tracks.queues)
         return ArchiveStatus(
             head.complete,

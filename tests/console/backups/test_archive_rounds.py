@@ -520,6 +520,29 @@ def test_retention_prunes_old_rounds_and_keeps_the_last_base(
     harness.check([timestamp for timestamp in harness.expected if timestamp >= head.earliest])
 
 
+def test_a_forward_jump_of_the_clock_prunes_nothing(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 0.0)
+    harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=150.0)
+    queue = harness.logs.declare("orders")
+
+    def archive(rounds: int) -> float | None:
+        for _ in range(rounds):
+            queue.publish(b"a")
+            status = harness.round()
+        return status.earliest
+
+    earliest = archive(10)
+    harness.clock.now += 365 * 24 * HOUR_S
+    jumped_to = harness.clock.now
+    harness.restart()
+    assert archive(3) == earliest
+    harness.check()
+    assert (archive(20) or 0.0) > jumped_to
+
+
 def test_archiver_recovers_from_cluster_outage(harness: ArchiverHarness) -> None:
     queue = harness.logs.declare("orders")
     queue.publish(b"a")
