@@ -50,7 +50,8 @@ class UnreadyBytes:
 
     def start_recount(self, ready: IntervalSet, estimate: int) -> None:
         """Start comparing ``estimate`` with the real size of the ``ready`` messages."""
-        self.uncounted, self._unexplained, self.overestimate = ready, estimate, 0
+        self.uncounted, self._unexplained = ready, estimate
+        self.overestimate = 0 if ready else estimate
 
     def recount(self, first: int, sizes: list[int]) -> None:
         """Report the sizes of the messages from position ``first`` on to the recount in progress."""

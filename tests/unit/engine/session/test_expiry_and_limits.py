@@ -506,6 +506,19 @@ def test_a_new_byte_limit_drops_by_the_real_size(has_new_leader: bool, is_slow: 
     assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 30)
 
 
+def test_a_new_byte_limit_is_exact_if_no_message_is_ready() -> None:
+    queue = Queue()
+    queue.publish(b"x" * 1000, b"held")
+    queue.consume(credit=2)
+    queue.settle(ACK, 0)
+    queue.wait(ACK_INTERVAL_MS)
+    queue.leader.receive(NODE, m.Detach(1, 1, False))
+    queue.leader.limits.configure(QueueSettings(max_bytes=30))
+    queue.run_until_idle()
+    queue.publish(b"12345")
+    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (1, 5)
+
+
 def test_bytes_reject_publish() -> None:
     queue = Queue(max_length_bytes=10, overflow="reject-publish")
     queue.publish(b"x" * 6, b"y" * 4, b"z")
