@@ -79,8 +79,7 @@ class UnreadyBytes:
         """Account for a purge of ``body_bytes`` from position ``first`` on, without reading the messages."""
         self._sizes[first] = self._sizes.get(first, 0) + body_bytes
         self.total += body_bytes
-        if self.uncounted:
-            self.discard_recount()
+        self.discard_recount()  # A long purge also removes messages that are requeued in the meantime.
 
     def remove(self, first: int, end: int) -> None:
         """Stop counting the messages at positions [first, end), which are ready again."""

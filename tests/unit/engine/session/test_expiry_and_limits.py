@@ -519,6 +519,22 @@ def test_a_new_byte_limit_is_exact_if_no_message_is_ready() -> None:
     assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (1, 5)
 
 
+def test_a_message_that_is_requeued_during_a_purge_causes_no_drop() -> None:
+    queue = Queue(max_length_bytes=30)
+    queue.publish(b"x" * 25, b"held")
+    queue.consume(credit=2)
+    queue.leader.receive(NODE, m.Detach(1, 1, False))
+    queue.publish(*[b"12345"] * 7)
+    queue.leader.dispatcher.is_out_of_time = lambda: True
+    queue.leader.receive(NODE, m.Query(1, 1, True))
+    while not queue.leader.dispatcher.settling:
+        queue.leader.pump(queue.now)
+    queue.settle(REQUEUE, 0)
+    assert queue.ready == 0
+    queue.publish(*[b"12345"] * 6)
+    assert queue.ready == 6
+
+
 def test_bytes_reject_publish() -> None:
     queue = Queue(max_length_bytes=10, overflow="reject-publish")
     queue.publish(b"x" * 6, b"y" * 4, b"z")
