@@ -24,8 +24,8 @@ DEFAULT_INTERVAL_S = 86_400
 START_DELAY_S = 600.0
 """A periodic scan does not start earlier after the node's start, when replicas are still catching up."""
 POLL_INTERVAL_S = 0.5
-MAX_BYTES_PER_S = 32 << 20
-MAX_CPU_FRACTION = 0.02
+MAX_BYTES_PER_S = 8 << 20
+MAX_CPU_FRACTION = 0.01
 SUSPECT_CPU_FRACTION = 0.25
 """The limit for a segment in which a read has found damage. More of it may be about to fail a queue."""
 
