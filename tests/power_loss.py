@@ -32,8 +32,8 @@ class TracingDisk(Disk):
 
     def open(self, path: Path, flags: int) -> int:
         fd = super().open(path, flags)
-        # A log may continue in a file written by an earlier process.
-        self._written[fd] = len(path.read_bytes().rstrip(b"\0")) if path.suffix == ".log" else 0
+        # A log may continue in a file written by an earlier process, and a copy file is opened for each append.
+        self._written[fd] = len(path.read_bytes().rstrip(b"\0")) if path.suffix in (".log", ".copy") else 0
         return fd
 
     def pwritev(self, fd: int, buffers: Sequence[bytes | memoryview], offset: int) -> int:

@@ -28,7 +28,7 @@ from brokers.engine.core.raft.records import GroupImage, HardState, Snapshot
 from brokers.engine.storage import copies
 from brokers.engine.storage import format as fmt
 from brokers.engine.storage.catalog import Catalog
-from brokers.engine.storage.disk import Disk
+from brokers.engine.storage.disk import Disk, read_file
 from brokers.engine.storage.errors import DamagedRecord
 from brokers.engine.storage.files import TEMP_SUFFIX, clear_tail, remove_segments, seal_segment, write_sidecar
 from brokers.engine.storage.groups import GroupLog
@@ -82,7 +82,10 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve, synced
     for number in numbers:
         fmt.read_segment_header(log_path(folder, number))
     for path in folder.glob("*" + TEMP_SUFFIX):
-        disk.remove(path)
+        if _is_current_copy_file(path):
+            disk.rename(path, path.with_suffix(""))
+        else:
+            disk.remove(path)
     result = Recovered(max(numbers, default=0))
     loaded = {
         number: _load_segment(catalog, number, number == numbers[-1], disk, result.damages, synced)
@@ -110,6 +113,17 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve, synced
             segment.handle = segment.create_handle(disk.open(segment.path, os.O_RDWR), last.index)
     result.gaps = _replay(catalog, [loaded[number] for number in sorted(loaded)], disk, folder)
     return result
+
+
+def _is_current_copy_file(temp_path: Path) -> bool:
+    """Return whether a crash has interrupted a compaction after it replaced the segment of this copy file."""
+    final_path = temp_path.with_suffix("")
+    if final_path.suffix != copies.SUFFIX or not final_path.stem.isdecimal():
+        return False
+    header = fmt.read_segment_header(final_path.with_suffix(".log"))
+    return header is not None and read_file(temp_path, fmt.SEGMENT_HEADER_BYTES) == fmt.pack_segment_header(
+        *header
+    )
 
 
 def _load_segment(

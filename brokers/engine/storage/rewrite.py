@@ -186,6 +186,8 @@ class SegmentRewriter:
             # its segment's.
             for path, final_path in self._files:
                 self._disk.rename(path, final_path)
+            # The old segment needs its copy file until it is replaced. Recovery completes the last rename.
+            self._disk.sync_folder(self._folder)
             if self._copy_file.exists():
                 self._disk.rename(self._copy_file, copy_path(target.path))
             else:  # A full disk has prevented the copies.

@@ -90,7 +90,6 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "counts": sorted(state.counts.items()),
         "dying": sorted(state.dying.items()),
         "retries": sorted(state.retries.items()),
-        "marked": state.marks.total,
         "priorities": None if state.priorities is None else list(state.priorities.to_ints()),
         "keys": state.keys.to_ints().tolist(),
         # Omitted if unused, so that the digest equals that of an older release.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +11,9 @@ from pathlib import Path
 import pytest
 
 from brokers.engine.core.raft.records import Snapshot
-from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, NoSyncDisk, entry
+from brokers.engine.storage.copies import copy_path
+from brokers.engine.storage.format import read_segment_header
+from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, NoSyncDisk, entry
 
 
 class HookedDisk(NoSyncDisk):
@@ -50,6 +53,28 @@ def test_reads_during_the_file_swap_return_intact_data(reopen):
     assert results == [([entry(2, 1)], Snapshot(2, 1, 1, b"m", b"s", 1))] * 3  # segment, copy file and index
     assert log.read_entries(2, 1, 1) == [entry(2, 1)]
     assert reopen().read_entries(2, 1, 1) == [entry(2, 1)]
+
+
+def test_segment_has_its_copy_file_after_a_crash_during_the_swap(reopen, tmp_path):
+    disk = HookedDisk()
+    log = reopen(disk=disk)
+    log.write(entry(2, 1))
+    log.write_each([entry(1, index, 1, 900) for index in range(1, 40)])
+    log.write(Snapshot(1, 39, 1, b"", b"", 39))
+    log.log.release(1, 39)
+    crashed = tmp_path / "crashed"
+
+    def keep_files(path: Path) -> None:
+        if path.name == "00000001.log":
+            crashed.mkdir()
+            for source in log.folder.glob("00000001.*"):
+                shutil.copy(source, crashed)
+
+    disk.after_rename = keep_files
+    assert log.log.compactor.compact(1) > 0
+    LogHarness(crashed).log.close()
+    segment = crashed / "00000001.log"
+    assert read_segment_header(segment) == read_segment_header(copy_path(segment)) is not None
 
 
 def test_segment_without_a_sidecar_can_be_compacted(reopen):
