@@ -8,7 +8,7 @@ from typing import Final
 
 from django.utils import timezone
 
-from brokers.adapters.definition_items import CLUSTER_IDENTITY, GLOBAL_PARAMETERS
+from brokers.adapters.definition_items import SECTIONS, for_backup, is_section
 from brokers.backups.discovery import import_backup
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
@@ -19,31 +19,18 @@ from brokers.models import Backup, Cluster
 from brokers.utils.translatable import gettext as _
 
 MAX_FILE_BYTES: Final = 64 << 20
-REQUIRED_FIELDS: Final = {
-    "vhosts": ("name",),
-    "users": ("name",),
-    "permissions": ("vhost", "user"),
-    "topic_permissions": ("vhost", "user", "exchange"),
-    "parameters": ("vhost", "component", "name"),
-    GLOBAL_PARAMETERS: ("name",),
-    "policies": ("vhost", "name"),
-    "exchanges": ("vhost", "name"),
-    "queues": ("vhost", "name"),
-    "bindings": ("vhost", "source", "destination_type", "destination"),
-}
-"""The fields that every definition in each section must have."""
 SCHEMA: Final = {
     "properties": {
-        section: {
+        name: {
             "items": {
-                "required": list(names),
+                "required": list(section.key),
                 "properties": {
-                    **{name: {"type": "string"} for name in names},
                     "arguments": {"type": "object"},
+                    **{field: {"type": "string"} for field in section.key},
                 },
             }
         }
-        for section, names in REQUIRED_FIELDS.items()
+        for name, section in SECTIONS.items()
     }
 }
 
@@ -58,9 +45,7 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
     if isinstance(document, dict):
         # Unknown sections are stored too, so that the plan can report them.
         sections = {name: rows for name, rows in document.items() if isinstance(rows, list)}
-    if REQUIRED_FIELDS.keys().isdisjoint(sections) or not all(
-        isinstance(row, dict) for rows in sections.values() for row in rows
-    ):
+    if SECTIONS.keys().isdisjoint(sections) or not all(map(is_section, sections.values())):
         raise BackupError(
             _("this file contains no definitions; export them with: rabbitmqctl export_definitions FILE.json")
         )
@@ -76,9 +61,6 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
             )
             % {"path": error.json_path.removeprefix("$."), "error": error.message[:200]}
         )
-    if GLOBAL_PARAMETERS in sections:
-        rows = sections[GLOBAL_PARAMETERS]
-        sections[GLOBAL_PARAMETERS] = [row for row in rows if row["name"] not in CLUSTER_IDENTITY]
     store, keys, now = Store(), Keys.load(), timezone.now()
     name = f"{cluster.slug}-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     manifest = Manifest(
@@ -89,7 +71,7 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
         cut=now.timestamp(),
         ended=now.timestamp(),
         encrypted=keys.encrypting is not None,
-        definitions=put_file(store, keys, name, DEFINITIONS_FILE, json.dumps(sections).encode()),
+        definitions=put_file(store, keys, name, DEFINITIONS_FILE, json.dumps(for_backup(sections)).encode()),
     )
     manifest.write(store, keys)
     return import_backup(cluster, manifest)

@@ -8,7 +8,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
+from brokers.adapters.definition_items import Item, definitions_of, items_of
 from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
+from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.types import CONSOLE_VHOST
 from brokers.backups.errors import BackupError
 from brokers.utils.translatable import gettext
@@ -18,7 +20,6 @@ QualifiedName = tuple[str, str]
 
 MAX_NAME_BYTES: Final = 255
 """The length limit of an AMQP short string."""
-RESERVED_PREFIX: Final = "amq."
 _DEAD_LETTER_EXCHANGE: Final = ("x-dead-letter-exchange", "dead-letter-exchange")
 _DEAD_LETTER_KEY: Final = ("x-dead-letter-routing-key", "dead-letter-routing-key")
 _ALTERNATE: Final = ("alternate-exchange",)
@@ -82,53 +83,35 @@ class Renaming:
 
     def unknown_names(self, definitions: Definitions) -> list[str]:
         """Return the old names that do not occur in ``definitions``, which are probably typos."""
-        known: set[tuple[str, ...]] = {("vhost", str(row["name"])) for row in definitions.get("vhosts", ())}
-        for kind in ("exchange", "queue"):
-            known |= {(kind, str(r["vhost"]), str(r["name"])) for r in definitions.get(f"{kind}s", ())}
-        requested: list[tuple[str, ...]] = [("vhost", name) for name in self.vhosts]
-        requested += [("exchange", *name) for name in self.exchanges]
-        requested += [("queue", *name) for name in self.queues]
-        return [key[-1] for key in requested if key not in known]
+        requested = [Item("vhosts", {"name": name}) for name in self.vhosts]
+        for section, names in (("exchanges", self.exchanges), ("queues", self.queues)):
+            requested += [Item(section, {"vhost": vhost, "name": name}) for vhost, name in names]
+        known = set(items_of(definitions))
+        return [item["name"] for item in requested if item not in known]
 
     def collisions(self, definitions: Definitions) -> list[str]:
         """Return the names that more than one resource would have after renaming."""
-        renamed = self.apply(definitions)
-        duplicates = []
-        for section in ("vhosts", "exchanges", "queues"):
-            counts = Counter((row.get("vhost", ""), row["name"]) for row in renamed.get(section, ()))
-            duplicates += [str(name) for (_, name), count in counts.items() if count > 1]
-        return duplicates
+        counts = Counter(items_of(self.apply(definitions), "vhosts", "exchanges", "queues"))
+        return [item["name"] for item, count in counts.items() if count > 1]
 
     def apply(self, definitions: Definitions) -> Definitions:
         """Return ``definitions`` with all names replaced."""
-        if not self:
-            return definitions
-        return {
-            section: [self._rename_row(section, row) for row in rows] for section, rows in definitions.items()
-        }
+        return definitions_of(map(self.item, items_of(definitions)), definitions)
 
-    def _rename_row(self, section: str, row: Mapping[str, Any]) -> dict[str, Any]:
-        new = dict(row)
-        if section == "vhosts":
-            return {**new, "name": self.vhost(row["name"])}
-        if "vhost" not in row:
-            return new
-        vhost = row["vhost"]
-        new["vhost"] = self.vhost(vhost)
-        if section == "exchanges":
-            new["name"] = self.exchange(vhost, row["name"])
-        elif section == "queues":
-            new["name"] = self.queue(vhost, row["name"])
-        elif section == "bindings":
-            new["source"] = self.exchange(vhost, row["source"])
-            rename_destination = self.queue if row["destination_type"] == "queue" else self.exchange
-            new["destination"] = rename_destination(vhost, row["destination"])
-        elif section == "topic_permissions":
-            new["exchange"] = self.exchange(vhost, row["exchange"])
+    def item(self, item: Item) -> Item:
+        """Return ``item`` with all names replaced."""
+        if not self:
+            return item
+        row, vhost = dict(item.row), item["vhost"]
+        for name, section in item.references.items():
+            if section == "vhosts":
+                row[name] = self.vhost(row[name])
+            elif section in ("exchanges", "queues"):
+                row[name] = (self.queue if section == "queues" else self.exchange)(vhost, row[name])
         for part in ("arguments", "definition"):
-            if isinstance(row.get(part), Mapping) and section != "bindings":
-                new[part] = self.arguments(vhost, row[part])
-        return new
+            if isinstance(row.get(part), Mapping) and item.section in ("exchanges", "queues", "policies"):
+                row[part] = self.arguments(vhost, row[part])
+        return Item(item.section, row)
 
     def arguments(self, vhost: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Return arguments or a policy definition with exchange and queue references renamed."""

@@ -11,7 +11,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from brokers.engine.control.definition_rows import SECTIONS
+from brokers.engine.control.definitions import SECTIONS
 from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
@@ -86,7 +86,7 @@ def test_listings_omit_console_vhost(own_cluster: Cluster) -> None:
             *("find_exchanges", "definitions", "archive_topology", "dead_letter_queues", "client_acts"),
             "list_definitions",
         ):
-            response = own_cluster.control.call(method, {"query": {}, "since": 0, "sections": SECTIONS})
+            response = own_cluster.control.call(method, {"query": {}, "since": 0, "sections": [*SECTIONS]})
             assert CONSOLE_VHOST not in json.dumps(response), method
         [node] = [row for row in own_cluster.snapshot("node1")["nodes"] if row["name"] == "node1"]
         assert (node["consumers"], node["replicas"]) == (0, 0)

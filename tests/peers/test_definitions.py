@@ -50,7 +50,7 @@ def test_definitions_round_trip_through_rabbitmq(
     call("delete_vhost", {"name": "moved"})
     call("delete_user", {"name": "ann"})
     sections = {name: rows for name, rows in exported.items() if isinstance(rows, list)}
-    assert content.import_definitions(sections).conflicts == []
+    assert content.import_definitions(sections) == []
     with _client(port, "ann") as client:
         # Clients that do not specify a queue type still work.
         client.channel().queue_declare("orders", durable=True)

@@ -38,7 +38,7 @@ class Broker:
     vhost: str
 
     def define(self, **sections: list[dict[str, Any]]) -> None:
-        assert self.row.adapter().content().import_definitions(self.scoped(**sections)).conflicts == []
+        assert self.row.adapter().content().import_definitions(self.scoped(**sections)) == []
 
     def scoped(self, **sections: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
         unscoped = ("vhosts", "users", "global_parameters")

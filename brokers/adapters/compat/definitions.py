@@ -3,31 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 from brokers.adapters.compat.releases import MIRRORING_REMOVED_SINCE
-from brokers.adapters.definition_items import (
-    GLOBAL_PARAMETERS,
-    Omission,
+from brokers.adapters.definition_items import Omission, unsupported_setting
+from brokers.engine.control.definitions import (
+    OPERATOR_POLICY,
+    SECTIONS,
+    UNDEFINED,
+    Definitions,
+    Item,
     Row,
-    policy_in,
-    unsupported_setting,
-    vhost_metadata,
+    items_of,
 )
-from brokers.adapters.interfaces.content import Definitions
-from brokers.engine.control.definition_rows import SECTIONS
-from brokers.engine.core.queue.arguments import TRAFFIC_CONTROL_ARGUMENTS
+from brokers.engine.core.queue.arguments import QUEUE_TYPE, TRAFFIC_CONTROL_ARGUMENTS
 from brokers.utils.translatable import gettext as _
 
-QUEUE_TYPE_ARGUMENT: Final = "x-queue-type"
 CLASSIC_ONLY_ARGUMENTS: Final = frozenset({"x-max-priority", "x-queue-mode", "x-queue-master-locator"})
 """Arguments that quorum queues reject."""
-UNDEFINED: Final = "undefined"
-"""The default queue type that some RabbitMQ releases export for a virtual host that has none.
-
-If this value is imported, new queues are classic queues but report the type "undefined", and redeclaring them
-as classic fails.
-"""
 HASHING_MODULE_PREFIX: Final = "rabbit_password_hashing_"
 EMBEDDED_ONLY_KEYS: Final = frozenset(
     {"retry-attempts", "retry-backoff", "retention-bytes", "retention-ms"}
@@ -62,62 +55,61 @@ def for_rabbitmq(definitions: Definitions, release: tuple[int, ...] = ()) -> Def
     RabbitMQ cannot check and policy keys that the release does not support are removed.
     """
     unknown = _unknown_policy_keys(release)
-    default_types = {
-        row["name"]: vhost_metadata(row).get("default_queue_type") for row in definitions.get("vhosts", ())
-    }
+    default_types = {item["name"]: item["default_queue_type"] for item in items_of(definitions, "vhosts")}
     policies = [_without_keys(unknown, row) for row in definitions.get("policies", ())]
     return {
         **definitions,
         "policies": [row for row in policies if row["definition"] != {}],
         "parameters": [
             {**row, "value": _without_keys(unknown, row["value"])}
-            if row["component"] == "operator_policy"
+            if row["component"] == OPERATOR_POLICY
             else row
             for row in definitions.get("parameters", ())
         ],
         "vhosts": [_without_undefined_default(row) for row in definitions.get("vhosts", ())],
         "queues": [
-            _with_type(row, default_types.get(row.get("vhost"))) for row in definitions.get("queues", ())
+            _with_type(item, default_types.get(item["vhost"])) for item in items_of(definitions, "queues")
         ],
         "users": [_with_supported_hash(row) for row in definitions.get("users", ())],
     }
 
 
 def omissions(
-    section: str, row: Row, release: tuple[int, ...], exchange_types: Container[str], plugins: Container[str]
+    item: Item, release: tuple[int, ...], exchange_types: Container[str], plugins: Container[str]
 ) -> Iterator[Omission]:
-    """Yield the parts of one exported definition (a queue, policy, ...) that RabbitMQ would reject or ignore.
-
-    This includes the settings that ``for_rabbitmq`` removes.
-    """
-    policy = policy_in(section, row)
+    """Yield the parts of an item that RabbitMQ would reject or ignore, or that ``for_rabbitmq`` removes."""
+    policy = item.policy
     unknown = sorted(_unknown_policy_keys(release) & policy.definition.keys()) if policy else []
     if policy and unknown and len(unknown) == len(policy.definition):
-        yield Omission(section, row, unsupported_setting(", ".join(unknown)))
+        yield Omission(item, unsupported_setting(", ".join(unknown)))
         return
-    if reason := _rejection(section, row, exchange_types, plugins):
-        yield Omission(section, row, reason)
+    if reason := _rejection(item, exchange_types, plugins):
+        yield Omission(item, reason)
         return
-    if section == "queues":
-        unknown = sorted({f"x-{name}" for name in EMBEDDED_ONLY_KEYS} & (row.get("arguments") or {}).keys())
+    if item.section == "queues":
+        unknown = sorted({f"x-{name}" for name in EMBEDDED_ONLY_KEYS} & item["arguments"].keys())
     for name in unknown:
-        yield Omission(section, row, unsupported_setting(name), is_whole=False)
-    if section == "users" and row.get("password_hash") and not _with_supported_hash(row)["password_hash"]:
-        reason = _("RabbitMQ cannot check this password hash, so set a new password")
-        yield Omission(section, row, reason, is_whole=False)
+        yield Omission(item, unsupported_setting(name), is_whole=False)
+    if (
+        item.section == "users"
+        and item["password_hash"]
+        and not _with_supported_hash(item.row)["password_hash"]
+    ):
+        yield Omission(
+            item, _("RabbitMQ cannot check this password hash, so set a new password"), is_whole=False
+        )
 
 
-def _rejection(section: str, row: Row, exchange_types: Container[str], plugins: Container[str]) -> str:
-    if section not in (*SECTIONS, GLOBAL_PARAMETERS):
-        return _("RabbitMQ does not import the section %s") % section
-    if section == "exchanges" and row.get("type", "direct") not in exchange_types:
-        return _("this cluster has no exchange type %s") % row["type"]
-    if section == "queues" and row["name"].startswith("amq."):
+def _rejection(item: Item, exchange_types: Container[str], plugins: Container[str]) -> str:
+    if item.section not in SECTIONS:
+        return _("RabbitMQ does not import the section %s") % item.section
+    if item.section == "exchanges" and item["type"] not in exchange_types:
+        return _("this cluster has no exchange type %s") % item["type"]
+    if item.section == "queues" and item.is_reserved:
         return _("names that begin with amq. are reserved")
-    if section == "bindings" and "~" in str(row.get("routing_key")) and row.get("arguments"):
+    if item.section == "bindings" and "~" in str(item["routing_key"]) and item["arguments"]:
         return _("RabbitMQ's management API fails on bindings with both a ~ in the routing key and arguments")
-    policy = policy_in(section, row)
-    for name in policy.definition if policy else [row.get("component", "")]:
+    for name in policy.definition if (policy := item.policy) else [item["component"]]:
         if name in PLUGINS and PLUGINS[name] not in plugins:
             return _("the plugin %s is not enabled") % PLUGINS[name]
     return ""
@@ -128,18 +120,20 @@ def _unknown_policy_keys(release: tuple[int, ...]) -> frozenset[str]:
     return unknown if release >= DELAYED_RETRY_SINCE else unknown | DELAYED_RETRY_KEYS
 
 
-def with_default_type(row: Mapping[str, Any], queue_type: str) -> dict[str, Any]:
+def with_default_type(row: Row, queue_type: str) -> Row:
     """Return a queue row with the type ``queue_type``, unless it already specifies one."""
-    arguments = {QUEUE_TYPE_ARGUMENT: queue_type, **row.get("arguments", {})}
-    return {
-        **row,
-        "arguments": {**arguments, QUEUE_TYPE_ARGUMENT: "classic"}
-        if arguments[QUEUE_TYPE_ARGUMENT] == UNDEFINED
-        else arguments,
-    }
+    arguments = {QUEUE_TYPE: queue_type, **row.get("arguments", {})}
+    if arguments[QUEUE_TYPE] == UNDEFINED:
+        arguments[QUEUE_TYPE] = "classic"
+    return {**row, "arguments": arguments}
 
 
-def _without_undefined_default(vhost: Mapping[str, Any]) -> Mapping[str, Any]:
+def _without_undefined_default(vhost: Row) -> Row:
+    """Remove the default queue type of a virtual host that has none.
+
+    If ``UNDEFINED`` is imported, new queues are classic queues but report that type, and redeclaring them as
+    classic fails.
+    """
     if vhost.get("default_queue_type") == "":  # The embedded cluster's export of a vhost without a default.
         vhost = {name: value for name, value in vhost.items() if name != "default_queue_type"}
     metadata = dict(vhost.get("metadata") or {})
@@ -148,27 +142,23 @@ def _without_undefined_default(vhost: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**vhost, "metadata": metadata}
 
 
-def _without_keys(unknown: Container[str], policy: Mapping[str, Any]) -> dict[str, Any]:
-    if not isinstance(policy.get("definition"), Mapping):
+def _without_keys(unknown: Container[str], policy: Row) -> Row:
+    if not isinstance(definition := Item("policies", policy)["definition"], Mapping):
         return {**policy, "definition": None}
-    definition = {name: value for name, value in policy["definition"].items() if name not in unknown}
-    return {**policy, "definition": definition}
+    return {
+        **policy,
+        "definition": {name: value for name, value in definition.items() if name not in unknown},
+    }
 
 
-def _with_type(row: Row, vhost_default: str | None) -> Row:
-    if (
-        CLASSIC_ONLY_ARGUMENTS & row.get("arguments", {}).keys()
-        or not row.get("durable", True)
-        or row.get("auto_delete")
-    ):
-        return with_default_type(row, "classic")
-    return with_default_type(row, row.get("type") or vhost_default or "quorum")
+def _with_type(queue: Item, vhost_default: str | None) -> Row:
+    if CLASSIC_ONLY_ARGUMENTS & queue["arguments"].keys() or not queue["durable"] or queue["auto_delete"]:
+        return with_default_type(queue.row, "classic")
+    default = vhost_default if vhost_default and vhost_default != UNDEFINED else "quorum"
+    return with_default_type(queue.row, queue["type"] or default)
 
 
-def _with_supported_hash(row: Mapping[str, Any]) -> Mapping[str, Any]:
-    is_supported = str(row.get("hashing_algorithm", HASHING_MODULE_PREFIX)).startswith(HASHING_MODULE_PREFIX)
-    return (
-        row
-        if is_supported
-        else {**row, "password_hash": "", "hashing_algorithm": f"{HASHING_MODULE_PREFIX}sha256"}
-    )
+def _with_supported_hash(user: Row) -> Row:
+    if str(user.get("hashing_algorithm", HASHING_MODULE_PREFIX)).startswith(HASHING_MODULE_PREFIX):
+        return user
+    return {**user, "password_hash": "", "hashing_algorithm": f"{HASHING_MODULE_PREFIX}sha256"}

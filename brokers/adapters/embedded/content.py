@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from brokers.adapters.definition_items import Omission, Row, items_of
+from brokers.adapters.definition_items import Item, Omission, unsupported_setting
 from brokers.adapters.embedded.calls import Call, ControlCalls, queue_params
-from brokers.adapters.embedded.definitions import omissions, supported_vhost
 from brokers.adapters.errors import ClusterError, TemporarilyUnavailable
 from brokers.adapters.interfaces.content import (
     DELAYED,
@@ -17,12 +16,18 @@ from brokers.adapters.interfaces.content import (
     Content,
     Definitions,
     DelayedExchange,
-    ImportResult,
     OpenedQueue,
     PositionRanges,
     SourceKey,
 )
-from brokers.engine.control.definition_rows import SECTIONS
+from brokers.adapters.queue_behavior import as_model
+from brokers.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
+from brokers.engine.core.amqp.errors import AmqpError
+from brokers.engine.core.metadata import passwords
+from brokers.engine.core.metadata.policies import check_limits, check_policy
+from brokers.engine.core.queue.arguments import check_queue_arguments
+from brokers.engine.core.routing.tables import TABLES
+from brokers.utils.translatable import gettext as _
 
 MAX_READ_BYTES: Final = 4 << 20
 LEADER_TIMEOUT_S: Final = 5.0
@@ -51,34 +56,33 @@ class EmbeddedContent(ControlCalls, Content):
         response = self._call("definitions", {}, timeout=CALL_TIMEOUT_S)
         return response["cluster"], response["definitions"]
 
-    def adapt_definitions(self, definitions: Definitions) -> Definitions:
-        return {**definitions, "vhosts": [supported_vhost(row) for row in definitions.get("vhosts", ())]}
+    def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
+        for item in items:
+            try:
+                reason = _rejection(item)
+            except AmqpError as error:
+                reason = error.text
+            except ValueError as error:
+                reason = str(error)
+            if reason:
+                yield Omission(item, reason)
+            elif item.section == "vhosts":
+                names = [name for name, value in item.fields.items() if value and name not in VHOST_FIELDS]
+                yield from (Omission(item, unsupported_setting(name), is_whole=False) for name in names)
 
-    def unsupported(self, definitions: Definitions) -> Iterable[Omission]:
-        return [omission for item in items_of(definitions) for omission in omissions(*item)]
+    def exports(self, item: Item) -> bool:
+        return bool(item["durable"]) and not (item.section == "queues" and item["auto_delete"])
 
-    def exports(self, section: str, row: Row) -> bool:
-        return bool(row.get("durable", True)) and not (section == "queues" and row.get("auto_delete"))
-
-    def import_definitions(self, definitions: Definitions) -> ImportResult:
-        definitions = self.adapt_definitions(definitions)
-        created: dict[str, int] = {}
-        existing: dict[str, int] = {}
-        rejected: list[Omission] = []
-        order = {section: rank for rank, section in enumerate(SECTIONS)}
-        for section in sorted(definitions, key=lambda section: order.get(section, len(order))):
-            rows = definitions[section]
+    def import_definitions(self, definitions: Definitions) -> list[Omission]:
+        rejected = []
+        for section in SECTIONS:
+            rows = definitions.get(section, ())
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):
                 part = {section: rows[first : first + IMPORT_BATCH_SIZE]}
                 response = self._call("import_definitions", {"definitions": part}, timeout=CALL_TIMEOUT_S)
-                created[section] = created.get(section, 0) + response["made"].get(section, 0)
-                existing[section] = existing.get(section, 0) + response["kept"].get(section, 0)
-                # Older nodes do not report rejected items.
-                rejected += [
-                    Omission(section, rows[first + index], reason)
-                    for _section, index, reason in response.get("rejected", ())
-                ]
-        return ImportResult(created, existing, rejected)
+                for _section, index, reason in response["rejected"]:
+                    rejected.append(Omission(Item(section, rows[first + index]), reason))
+        return rejected
 
     def delayed_exchanges(self) -> list[DelayedExchange]:
         return [DelayedExchange(**row) for row in self._call("backup_delayed", {})["delayed"]]
@@ -146,3 +150,26 @@ class EmbeddedContent(ControlCalls, Content):
         if leader is None:
             raise TemporarilyUnavailable(f"queue {queue[1]!r} in vhost {queue[0]!r} has no leader")
         return str(leader)
+
+
+def _rejection(item: Item) -> str:
+    """Return why the embedded cluster would reject an item, or an empty string.
+
+    The broker's own validators raise ``AmqpError`` or ``ValueError`` instead.
+    """
+    if item.section not in SECTIONS:
+        return _("the embedded cluster does not support %s") % item.section
+    if item.section == "parameters" and item["component"] not in (OPERATOR_POLICY, VHOST_LIMITS):
+        return _("the embedded cluster does not support %s") % item["component"]
+    if item.section == "exchanges" and item["type"] not in TABLES:
+        return _("this cluster has no exchange type %s") % item["type"]
+    if policy := item.policy:
+        check_policy(as_model(policy), policy.operator)
+    elif item.section == "queues":
+        check_queue_arguments(f"queue '{item['name']}'", item["arguments"])
+    elif item.section == "users":
+        if isinstance(item["limits"], dict):
+            check_limits(item["limits"], "user")
+        if item["password_hash"] and item["hashing_algorithm"]:
+            passwords.parse_hash(f"{item['hashing_algorithm']}${item['password_hash']}")
+    return ""

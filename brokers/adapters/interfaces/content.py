@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from typing import ClassVar, Final
 
 from brokers.adapters.definition_items import Definitions as Definitions
-from brokers.adapters.definition_items import Omission, Row
+from brokers.adapters.definition_items import Item, Omission
 from brokers.adapters.stream_gaps import Gap
 from brokers.adapters.types import Queue, QueueKey
-from brokers.engine.control.definition_rows import definition_key as definition_key
 
 SourceKey = QueueKey | tuple[str, str, str]
 """Identifies what to back up: a queue as (vhost, name), or a delayed exchange as (vhost, name, ``DELAYED``)."""
@@ -82,20 +81,6 @@ class BatchPosition:
     serial: int
 
 
-@dataclass(frozen=True, slots=True)
-class ImportResult:
-    """The result of a definitions import: created and existing item counts by section, and rejected items."""
-
-    created: Mapping[str, int]
-    existing: Mapping[str, int]
-    rejected: Sequence[Omission]
-
-    @property
-    def conflicts(self) -> list[str]:
-        """The rejected items with their reasons, as text."""
-        return list(map(str, self.rejected))
-
-
 MAX_POSITION: Final = 1 << 63
 """A message position that is greater than any real one, meaning "up to the end of the queue"."""
 MAX_STATISTICS_AGE_S: Final = 10
@@ -122,17 +107,14 @@ class Content(ABC):
         return definitions
 
     @abstractmethod
-    def import_definitions(self, definitions: Definitions) -> ImportResult:
-        """Create the missing queues, exchanges, users and so on.
+    def import_definitions(self, definitions: Definitions) -> list[Omission]:
+        """Create the missing queues, exchanges, users and so on, and return the rejected ones."""
 
-        Existing ones are unchanged, and rejected ones are skipped.
-        """
-
-    def unsupported(self, definitions: Definitions) -> Iterable[Omission]:
+    def unsupported(self, items: Iterable[Item]) -> Iterable[Omission]:
         """Return the items and settings that an import is known to reject or drop. Changes nothing."""
         return ()
 
-    def exports(self, section: str, row: Row) -> bool:
+    def exports(self, item: Item) -> bool:
         """Return whether a definitions export includes this queue or exchange. Transient ones may be omitted."""
         return True
 

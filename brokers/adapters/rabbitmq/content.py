@@ -17,15 +17,7 @@ from typing import Final
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.compat.definitions import PLUGINS, for_rabbitmq, omissions, with_default_type
 from brokers.adapters.compat.releases import parse_release
-from brokers.adapters.definition_items import (
-    CLUSTER_IDENTITY,
-    GLOBAL_PARAMETERS,
-    OPERATOR_POLICY,
-    VHOST_LIMITS,
-    Omission,
-    Row,
-    items_of,
-)
+from brokers.adapters.definition_items import Item, Omission, Row, definitions_of
 from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.content import (
@@ -36,12 +28,10 @@ from brokers.adapters.interfaces.content import (
     Content,
     Definitions,
     DelayedExchange,
-    ImportResult,
     OpenedQueue,
     PositionRanges,
     SourceKey,
     TimeIndex,
-    definition_key,
 )
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories, is_history
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
@@ -49,7 +39,14 @@ from brokers.adapters.rabbitmq.stream import Stream, offset_after
 from brokers.adapters.republishing import ClientPublisher
 from brokers.adapters.stream_gaps import Gap, merge
 from brokers.adapters.types import Queue, Replica
-from brokers.engine.control.definition_rows import SECTIONS
+from brokers.engine.control.definitions import (
+    GLOBAL_PARAMETERS,
+    OPERATOR_POLICY,
+    SECTIONS,
+    VHOST_LIMITS,
+    for_backup,
+    items_of,
+)
 from brokers.engine.core.messages.dead_lettering import rewrite_header
 from brokers.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.engine.core.queue.entries import message_prefix, split_messages
@@ -107,14 +104,9 @@ class RabbitMQContent(Content):
     def definitions(self) -> tuple[str, Definitions]:
         document = self._api.call("GET", "definitions", timeout=DEFINITIONS_TIMEOUT_S)
         ids = {row["name"]: row["value"] for row in document.get("global_parameters", ())}
-        # Omit the cluster's identity: its name and ID.
-        sections = {section: document.get(section, []) for section in SECTIONS}
+        sections = for_backup({section: document.get(section, []) for section in SECTIONS})
         # A queue without a type is a classic queue here, but would become a quorum queue elsewhere.
         sections["queues"] = [with_default_type(row, "classic") for row in sections["queues"]]
-        if shared := [
-            row for row in document.get(GLOBAL_PARAMETERS, ()) if row["name"] not in CLUSTER_IDENTITY
-        ]:
-            sections[GLOBAL_PARAMETERS] = shared
         return str(ids.get("internal_cluster_id", "")), sections
 
     def adapt_definitions(self, definitions: Definitions) -> Definitions:
@@ -122,7 +114,7 @@ class RabbitMQContent(Content):
         return for_rabbitmq(definitions, parse_release(str(release)))
 
     @expect_rabbitmq_response()
-    def unsupported(self, definitions: Definitions) -> Iterable[Omission]:
+    def unsupported(self, items: Iterable[Item]) -> Iterable[Omission]:
         overview = self._api.get("overview", columns="rabbitmq_version,exchange_types")
         release = parse_release(str(overview.get("rabbitmq_version")))
         types = {row["name"] for row in overview["exchange_types"]}
@@ -131,26 +123,18 @@ class RabbitMQContent(Content):
         running = {row["name"] for node in nodes for row in node.get("applications") or ()}
         # Without statistics the plugins are unknown, and the import reports what RabbitMQ rejects.
         plugins = running or set(PLUGINS.values())
-        return [item for row in items_of(definitions) for item in omissions(*row, release, types, plugins)]
+        return [omission for item in items for omission in omissions(item, release, types, plugins)]
 
     @expect_rabbitmq_response()
-    def import_definitions(self, definitions: Definitions) -> ImportResult:
-        adapted, present = self.adapt_definitions(definitions), self.definitions()[1]
-        absent = {}
-        for section in IMPORT_ORDER:
-            existing_keys = {definition_key(section, row) for row in present.get(section, ())}
-            absent[section] = [
-                row for row in adapted.get(section, ()) if definition_key(section, row) not in existing_keys
-            ]
+    def import_definitions(self, definitions: Definitions) -> list[Omission]:
+        items = items_of(self.adapt_definitions(definitions), *IMPORT_ORDER)
+        present = set(items_of(self.definitions()[1]))
+        absent = definitions_of((item for item in items if item not in present), IMPORT_ORDER)
         # A shovel declares the queues that it does not find, as classic queues, so it has to start last.
         limits = [row for row in absent["parameters"] if row["component"] in (OPERATOR_POLICY, VHOST_LIMITS)]
         links = [row for row in absent["parameters"] if row not in limits]
         batches = [*{**absent, "parameters": limits}.items(), ("parameters", links)]
-        rejected = [item for section, rows in batches for item in self._create(section, rows)]
-        failed = Counter(item.section for item in rejected)
-        created = {section: len(rows) - failed[section] for section, rows in absent.items()}
-        existing = {section: len(adapted.get(section, ())) - len(rows) for section, rows in absent.items()}
-        return ImportResult(created, existing, rejected)
+        return [omission for section, rows in batches for omission in self._create(section, rows)]
 
     def _create(self, section: str, rows: Sequence[Row]) -> Iterator[Omission]:
         """Import the definitions ``rows`` (queues, users, ...), and yield those that RabbitMQ rejects.
@@ -163,7 +147,7 @@ class RabbitMQContent(Content):
             self._api.call("POST", "definitions", body={section: rows}, timeout=DEFINITIONS_TIMEOUT_S)
         except RequestRejected as error:
             if len(rows) == 1:
-                yield Omission(section, rows[0], _CREDENTIALS.sub("", " ".join(str(error).split())))
+                yield Omission(Item(section, rows[0]), _CREDENTIALS.sub("", " ".join(str(error).split())))
                 return
             yield from self._create(section, rows[: len(rows) // 2])
             yield from self._create(section, rows[len(rows) // 2 :])

@@ -135,7 +135,7 @@ class Restore(MessageTransfer[RestoreParameters]):
                         "one would lose user_id, CC or BCC, unless you accept that risk."
                     )
                 )
-        grants_access = any(definitions.absent.get(section) for section in ACCESS_SECTIONS)
+        grants_access = any(item.section in ACCESS_SECTIONS for item in definitions.absent)
         if grants_access and not row.allows(ADMINISTERS_CLUSTER):
             refuse_if(
                 gettext(

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from brokers.adapters.definition_items import Definitions, label_of, policies_in
+from brokers.adapters.definition_items import Definitions, Item, items_of, policies_in
 from brokers.adapters.entries import priorities_in
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
@@ -33,14 +33,12 @@ _ISOLATED: Final = "\0"
 
 
 def restore_transfers(
-    cluster: Cluster, archive: BackupReader, targets: Sequence[RestoreTarget], created: Definitions
+    cluster: Cluster, archive: BackupReader, targets: Sequence[RestoreTarget], created: Sequence[Item]
 ) -> Iterator[Transfer]:
     """Describe the messages of ``targets``, given that the definitions ``created`` are imported first."""
     existing = {queue.key: queue for queue in cluster.snapshot().queues}
-    queues = {
-        **{queue.key: queue for queue in map(queue_from_definition, created.get("queues", ()))},
-        **existing,
-    }
+    new_queues = [queue_from_definition(item.row) for item in created if item.section == "queues"]
+    queues = {queue.key: queue for queue in new_queues} | existing
     targets = [target for target in targets if target.key in queues]
     policies = policies_in(created)
     behaviors = cluster.topology().behaviors(list(queues.values()), policies)
@@ -81,7 +79,7 @@ def _source_behaviors(
     cluster: Cluster, saved: Definitions, targets: Sequence[RestoreTarget]
 ) -> dict[QueueKey, QueueBehavior]:
     """Return the effective settings that the backed-up queues had, under the policies in the backup."""
-    policies = policies_in(saved)
+    policies = policies_in(items_of(saved))
     arguments = saved_arguments(saved, [target.saved for target in targets])
     queues = [
         queue_from_definition({"vhost": key[0], "name": key[1], "arguments": row})
@@ -129,7 +127,7 @@ def counts_before(
     for target in targets:
         baseline = baseline_of(queues[target.key]) if target.key in queues else None
         section = "exchanges" if target.saved.delayed else "queues"
-        is_missing = label_of(section, {"vhost": target.key[0], "name": target.key[1]}) in missing
+        is_missing = Item(section, {"vhost": target.key[0], "name": target.key[1]}).label in missing
         records.append({"baseline": baseline, "written": 0, "refused": 0, "skipped": is_missing})
     return records
 

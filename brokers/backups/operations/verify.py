@@ -14,12 +14,12 @@ from django.utils import timezone
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.definition_items import compare, format_items, items_of
 from brokers.adapters.embedded.scratch import scratch_cluster
 from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content, Definitions, SourceKey
-from brokers.backups.definitions_diff import diff_definitions, format_names
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import read_manifest
@@ -204,16 +204,15 @@ def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None
 
 
 def _verify_definitions(content: Content, definitions: Definitions, name: str) -> None:
-    imported = content.import_definitions(definitions)
-    if imported.conflicts:
+    if rejected := content.import_definitions(definitions):
         raise BackupError(
             gettext("not all definitions of backup %(name)s could be created: %(errors)s")
-            % {"name": name, "errors": "; ".join(imported.conflicts)}
+            % {"name": name, "errors": "; ".join(map(str, rejected))}
         )
     # Skip users, because the temporary cluster has its own guest user.
-    saved = {section: rows for section, rows in definitions.items() if section != "users"}
-    compared = diff_definitions(saved, content.definitions()[1])
-    if mismatches := format_names(compared.missing) or format_names(compared.different):
+    saved = [item for item in items_of(definitions) if item.section != "users"]
+    missing, different = compare(saved, content.definitions()[1])
+    if mismatches := format_items(missing or different):
         raise BackupError(
             gettext("the restored definitions of backup %(name)s do not match: %(differences)s")
             % {"name": name, "differences": mismatches}

@@ -2,56 +2,15 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Literal
 
 from brokers.engine.core.metadata.setting_sources import SelectionReason
 
-SECTIONS: Final = (
-    "vhosts",
-    "users",
-    "permissions",
-    "topic_permissions",
-    "parameters",
-    "policies",
-    "exchanges",
-    "queues",
-    "bindings",
-)
-"""The sections of a RabbitMQ definitions file, in dependency order."""
-GLOBAL_PARAMETERS: Final = "global_parameters"
-"""An optional section, on which no other depends."""
-CLUSTER_IDENTITY: Final = frozenset(
-    {"cluster_name", "cluster_tags", "internal_cluster_id", "imported_definition_hash_value"}
-)
-"""The global parameters that describe one particular cluster, and are therefore not part of a backup."""
-OPERATOR_POLICY: Final = "operator_policy"
-VHOST_LIMITS: Final = "vhost-limits"
-"""The ``component`` values of the runtime parameters that the embedded cluster supports."""
 DestinationKind = Literal["queue", "exchange"]
 Arguments = Mapping[str, object]
 SettingOrigin = Literal["argument", "policy", "operator policy", "default"]
-
-
-def split_tags(tags: object) -> object:
-    """Split the comma-separated form of user or vhost tags. Return any other value unchanged."""
-    return [tag.strip() for tag in tags.split(",") if tag.strip()] if isinstance(tags, str) else tags
-
-
-def definition_key(section: str, row: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the key that identifies a definition within its section."""
-    names = ["vhost", "user", "exchange", "component", "name"]
-    if section == "bindings":
-        names = ["vhost", "source", "destination_type", "destination"]
-        # Brokers fill in omitted fields and reorder arguments.
-        key, arguments = (
-            row.get("routing_key") or "",
-            json.dumps(row.get("arguments") or {}, sort_keys=True, default=repr),
-        )
-        return (*(repr(row.get(name)) for name in names), repr(key), arguments)
-    return tuple(repr(row.get(name)) for name in names)
 
 
 @dataclass(frozen=True, slots=True)

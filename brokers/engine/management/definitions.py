@@ -4,16 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Final
 
-from brokers.engine.control.definition_rows import (
-    CLUSTER_IDENTITY,
-    GLOBAL_PARAMETERS,
-    OPERATOR_POLICY,
-    SECTIONS,
-    VHOST_LIMITS,
-    definition_key,
-)
+from brokers.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_LIMITS, Item, for_backup
 from brokers.engine.control.protocol import bad_params
 from brokers.engine.control.rows import Row
 from brokers.engine.core.messages.table_values import arguments_to_json, fields_to_json
@@ -31,19 +23,13 @@ from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.engine.node.pacing import Pacer
 
-ALL_SECTIONS: Final = (*SECTIONS, GLOBAL_PARAMETERS)
-
 
 def export(state: MetadataState) -> dict[str, list[Row]]:
     """Return the definitions that belong in a backup, by section.
 
     They omit transient queues and exchanges with their bindings, and the parameters that identify the cluster.
     """
-    sections = {section: list(_rows(state, section, is_complete=False)) for section in SECTIONS}
-    parameters = _rows(state, GLOBAL_PARAMETERS, is_complete=False)
-    if shared := [row for row in parameters if row["name"] not in CLUSTER_IDENTITY]:
-        sections[GLOBAL_PARAMETERS] = shared
-    return sections
+    return for_backup({section: list(_rows(state, section, is_complete=False)) for section in SECTIONS})
 
 
 async def export_complete(state: MetadataState, sections: Sequence[str]) -> dict[str, list[Row]]:
@@ -51,8 +37,8 @@ async def export_complete(state: MetadataState, sections: Sequence[str]) -> dict
 
     Raise ControlError ``bad-params`` for an unknown section.
     """
-    if unknown := set(sections) - set(ALL_SECTIONS):
-        raise bad_params(f"unknown sections {sorted(unknown)}; use {', '.join(ALL_SECTIONS)}")
+    if unknown := set(sections) - SECTIONS.keys():
+        raise bad_params(f"unknown sections {sorted(unknown)}; use {', '.join(SECTIONS)}")
     selected = {section: _rows(state, section, is_complete=True) for section in sections}
     exported: dict[str, list[Row]] = {section: [] for section in sections}
     pacer = Pacer()
@@ -63,21 +49,21 @@ async def export_complete(state: MetadataState, sections: Sequence[str]) -> dict
     return exported
 
 
-def has_topology(state: MetadataState, section: str, row: Row) -> bool:
+def has_topology(state: MetadataState, item: Item) -> bool:
     """Return whether a complete export would contain the exchange, queue or binding, without exporting all."""
-    vhost_name, name = row.get("vhost"), row.get("destination" if section == "bindings" else "name")
+    vhost_name, name = item["vhost"], item["destination" if item.section == "bindings" else "name"]
     if not isinstance(vhost_name, str) or not isinstance(name, str) or vhost_name == CONSOLE_VHOST:
         return False
     if (vhost := state.vhosts.get(vhost_name)) is None:
         return False
-    if section == "exchanges":
+    if item.section == "exchanges":
         return name in vhost.exchanges and not name.startswith(RESERVED_PREFIX)
-    if section == "queues":
+    if item.section == "queues":
         return name in vhost.queues and _is_exported(vhost.queues[name], is_complete=True)
-    kind = ResourceKind.QUEUE if row.get("destination_type") == "queue" else ResourceKind.EXCHANGE
-    source, routing_key = row.get("source"), row.get("routing_key") or ""
+    kind = ResourceKind.QUEUE if item["destination_type"] == "queue" else ResourceKind.EXCHANGE
+    source, routing_key = item["source"], item["routing_key"]
     return any(
-        definition_key(section, _binding(binding)) == definition_key(section, row)
+        Item("bindings", _binding(binding)) == item
         for binding in vhost.bindings_to((kind, name))
         if binding.routing_key == routing_key
         and binding.source == source

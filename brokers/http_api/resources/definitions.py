@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable
 from dataclasses import replace
 from email import message_from_bytes, policy
 from typing import Any, Final
 from urllib.parse import quote
 
 from brokers.engine import RABBITMQ_VERSION
-from brokers.engine.control.definition_rows import GLOBAL_PARAMETERS, SECTIONS
+from brokers.engine.control.definitions import (
+    GLOBAL_PARAMETERS,
+    NAME_FIELDS,
+    SECTIONS,
+    Definitions,
+    Item,
+    is_section,
+    items_of,
+)
 from brokers.http_api.errors import bad_request
 from brokers.http_api.listing import Document
 from brokers.http_api.messages import NO_CONTENT, Request, Response
@@ -30,7 +38,6 @@ _PRODUCT: Final = {
     "product_name": "RabbitMQ",
     "product_version": RABBITMQ_VERSION,
 }
-_IDENTIFYING_FIELDS: Final = ("vhost", "component", "name", "user", "exchange", "source", "destination")
 
 
 @routes.add("GET", "definitions", "administrator")
@@ -38,7 +45,8 @@ _IDENTIFYING_FIELDS: Final = ("vhost", "component", "name", "user", "exchange", 
 def export_definitions(request: Request) -> Response:
     """Export the definitions of the cluster, including password hashes."""
     name = request.cluster.call("cluster_info")["name"]
-    sections = request.cluster.call("list_definitions", sections=[s for s in SECTIONS if s != "vhosts"])
+    stored = [section for section in SECTIONS if section not in ("vhosts", GLOBAL_PARAMETERS)]
+    sections = request.cluster.call("list_definitions", sections=stored)
     vhosts = [
         {
             "name": row["name"],
@@ -89,7 +97,7 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
 @routes.add("POST", "all-configuration", "administrator")
 def import_definitions(request: Request) -> Response:
     """Import definitions from a JSON body, or from the field `file` of a multipart form."""
-    sections = _read_sections(request, (*SECTIONS, GLOBAL_PARAMETERS))
+    sections = _read_sections(request, SECTIONS)
     existing = {row["name"] for row in request.cluster.call("list_vhosts")}
     imported = {str(item.get("name")) for item in sections["vhosts"]}
     _check_vhosts(sections, existing | imported)
@@ -121,7 +129,7 @@ def _download(request: Request, document: Document) -> Response:
     return Response({**_PRODUCT, **document}, headers=headers)
 
 
-def _read_sections(request: Request, names: tuple[str, ...]) -> dict[str, list[Document]]:
+def _read_sections(request: Request, names: Iterable[str]) -> dict[str, list[Document]]:
     content_type = request.http.headers.get("content-type", "")
     if content_type.lower().startswith("multipart/form-data"):
         request = replace(
@@ -130,7 +138,7 @@ def _read_sections(request: Request, names: tuple[str, ...]) -> dict[str, list[D
     document = request.json()
     sections: dict[str, Any] = {name: document.get(name) or [] for name in names}
     for name, items in sections.items():
-        if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
+        if not is_section(items):
             raise bad_request(f"The section {name!r} of the definitions must be a list of objects")
     return sections
 
@@ -144,21 +152,19 @@ def _uploaded_file(content_type: str, body: bytes) -> bytes:
     raise bad_request("The form has no field named 'file' with the definitions")
 
 
-def _check_vhosts(sections: Mapping[str, Sequence[Document]], known_vhosts: set[str]) -> None:
+def _check_vhosts(sections: Definitions, known_vhosts: set[str]) -> None:
     """Raise ``ApiError`` 400, before anything is changed, if an item belongs to no known virtual host."""
-    for section in ("permissions", "topic_permissions", *VHOST_SECTIONS):
-        for item in sections[section]:
-            vhost = item.get("vhost")
-            if not isinstance(vhost, str):
-                raise bad_request(
-                    f"{_label(section, item)} has no 'vhost'. Import the definitions of a single virtual host "
-                    "with POST /api/definitions/{vhost}."
-                )
-            if vhost not in known_vhosts:
-                raise bad_request(f'Please create virtual host "{vhost}" prior to importing definitions.')
+    for item in items_of(sections, *(name for name, section in SECTIONS.items() if "vhost" in section.key)):
+        if not isinstance(vhost := item["vhost"], str):
+            raise bad_request(
+                f"{_label(item)} has no 'vhost'. Import the definitions of a single virtual host "
+                "with POST /api/definitions/{vhost}."
+            )
+        if vhost not in known_vhosts:
+            raise bad_request(f'Please create virtual host "{vhost}" prior to importing definitions.')
 
 
-def _import(request: Request, sections: Mapping[str, Sequence[Document]]) -> list[str]:
+def _import(request: Request, sections: Definitions) -> list[str]:
     """Import the sections in order, and return a description of each item that the node rejected."""
     failures = []
     for section, items in sections.items():
@@ -166,14 +172,14 @@ def _import(request: Request, sections: Mapping[str, Sequence[Document]]) -> lis
             batch = items[first : first + IMPORT_BATCH_SIZE]
             result = request.change("import_definitions", definitions={section: batch}, overwrite=True)
             failures += [
-                f"{_label(section, batch[index])}: {reason}" for _, index, reason in result["rejected"]
+                f"{_label(Item(section, batch[index]))}: {reason}" for _, index, reason in result["rejected"]
             ]
     return failures
 
 
-def _label(section: str, item: Document) -> str:
-    fields = ", ".join(f"{key} {item[key]!r:.200}" for key in _IDENTIFYING_FIELDS if key in item)
-    return f"{section} ({fields})"
+def _label(item: Item) -> str:
+    fields = ", ".join(f"{name} {item.row[name]!r:.200}" for name in NAME_FIELDS if name in item.row)
+    return f"{item.section} ({fields})"
 
 
 def _import_response(failures: list[str]) -> Response:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
-from brokers.engine.control.definition_rows import GLOBAL_PARAMETERS, OPERATOR_POLICY, VHOST_LIMITS
+from brokers.engine.control.definitions import GLOBAL_PARAMETERS, OPERATOR_POLICY, VHOST_LIMITS
 from brokers.engine.core.metadata import policies
 from brokers.engine.core.metadata.global_parameters import CLUSTER_ID, CLUSTER_NAME
 from brokers.http_api.errors import bad_request, not_authorized, not_found

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel, Field
 
-from brokers.engine.control.definition_rows import OPERATOR_POLICY
+from brokers.engine.control.definitions import OPERATOR_POLICY
 from brokers.engine.control.protocol import BAD_PARAMS, ControlError
 from brokers.http_api.errors import ApiError, bad_request, not_found
 from brokers.http_api.listing import item_response, list_response

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, BeforeValidator, StrictInt
 
-from brokers.engine.control.definition_rows import split_tags
+from brokers.engine.control.definitions import split_tags
 from brokers.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.engine.core.metadata import passwords
 from brokers.engine.core.metadata.policies import USER_LIMITS

@@ -9,16 +9,22 @@ from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
 
 from brokers import models
-from brokers.adapters.compat.policies import UNSUPPORTED_KEYS, policy_of
+from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
+from brokers.adapters.definition_items import (
+    Item,
+    compare,
+    format_items,
+    items_of,
+    policies_in,
+    short_name,
+)
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Definitions
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
-from brokers.adapters.interfaces.topology import RESERVED_PREFIX, Policy
+from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.adapters.types import Queue
-from brokers.backups.definitions_diff import NamesBySection, diff_definitions
-from brokers.backups.definitions_diff import format_names as listed
 from brokers.moves.execution import (
     MoveRun,
     count_arrivals,
@@ -304,13 +310,14 @@ class MoveVHost(Move[MoveParameters]):
         exported = vhost_definitions(cluster, vhost, link.target, resolved.type)
         content = link.target.content()
         present, adapted = content.definitions()[1], content.adapt_definitions(exported)
-        diff, to_rabbitmq = diff_definitions(adapted, present), other.kind == models.Cluster.Kind.RABBITMQ
-        refuse_if(queue_limit_refusal(link.target, vhost, len(diff.missing.get("queues", ()))))
+        missing, different = compare(items_of(adapted), present)
+        to_rabbitmq = other.kind == models.Cluster.Kind.RABBITMQ
+        refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
         moving = cluster.recount_all(moving)
         messages = sum(queue.messages or 0 for queue in moving)
         values = {
             "cluster": other.name,
-            "missing": listed(diff.missing),
+            "missing": format_items(missing),
             "queues": plurals.queues(len(moving)),
             "messages": plurals.messages(messages),
             "time": estimate_duration(messages),
@@ -350,7 +357,7 @@ class MoveVHost(Move[MoveParameters]):
         ]
         warnings = [
             *_unmovable_warnings(queues),
-            *_conflict_warnings(diff.different, other.name),
+            *_conflict_warnings(different, other.name),
             *(_queue_type_warnings(moving, exported, present) if to_rabbitmq else ()),
             *(_ignored_policy_warnings(moving, adapted) if to_rabbitmq else ()),
             *(_mirroring_warnings(moving, exported, adapted) if not resolved.type else ()),
@@ -372,7 +379,7 @@ class MoveVHost(Move[MoveParameters]):
         }
         policies = [
             policy
-            for policy in _policies(definitions)
+            for policy in policies_in(items_of(definitions, "policies", "parameters"))
             if (policy.name, policy.operator) not in existing_policies
         ]
         existing = [queue for queue in _queues(link.target, link.target_vhost) if not queue.exclusive]
@@ -402,7 +409,7 @@ class MoveVHost(Move[MoveParameters]):
         cursor = {"queues": len(job.params.names), **job.cursor}
         if "conflicts" not in cursor:
             exported = vhost_definitions(cluster, link.source_vhost, link.target, job.params.type)
-            cursor["conflicts"] = link.target.content().import_definitions(exported).conflicts
+            cursor["conflicts"] = list(map(str, link.target.content().import_definitions(exported)))
             # Without all of its definitions, the destination could route or dead-letter messages differently.
             if cursor["conflicts"]:
                 text = _("No message was moved, because the destination rejected these definitions: %s")
@@ -436,48 +443,24 @@ class MoveVHost(Move[MoveParameters]):
         return _with_duplicates_notice(text, result)
 
 
-def _policies(definitions: Definitions) -> Iterator[Policy]:
-    yield from map(policy_of, definitions["policies"])
-    for row in definitions["parameters"]:
-        if row["component"] == "operator_policy":
-            yield policy_of({**row["value"], "vhost": row["vhost"], "name": row["name"]}, operator=True)
-
-
 def _missing_definitions(link: ShovelLink, params: MoveParameters) -> list[str]:
     """Read the definitions of the destination back, and return all those of the source that it lacks."""
     content = link.target.content()
     wanted = content.adapt_definitions(
         vhost_definitions(link.source, link.source_vhost, link.target, params.type)
     )
-    missing = diff_definitions(_comparable(wanted), _comparable(content.definitions()[1])).missing
-    return [f"{name} ({section})" for section in sorted(missing) for name in sorted(missing[section])]
+    missing = set(_lasting_items(wanted)).difference(_lasting_items(content.definitions()[1]))
+    return [
+        f"{name} ({section})"
+        for section, name in sorted((item.section, short_name(item)) for item in missing)
+    ]
 
 
-def _comparable(definitions: Definitions) -> Definitions:
-    """Omit the definitions that are auto-delete or not durable, and sort the arguments of bindings."""
-    transient = {
-        (row["vhost"], kind, row["name"])
-        for kind in ("queue", "exchange")
-        for row in definitions.get(f"{kind}s", ())
-        if row.get("auto_delete") or not row.get("durable", True)
-    }
-    return {
-        **definitions,
-        **{
-            f"{kind}s": [
-                row
-                for row in definitions.get(f"{kind}s", ())
-                if (row["vhost"], kind, row["name"]) not in transient
-            ]
-            for kind in ("queue", "exchange")
-        },
-        "bindings": [
-            {**row, "arguments": sorted(dict(row.get("arguments") or {}).items())}
-            for row in definitions.get("bindings", ())
-            if (row["vhost"], "exchange", row["source"]) not in transient
-            and (row["vhost"], row["destination_type"], row["destination"]) not in transient
-        ],
-    }
+def _lasting_items(definitions: Definitions) -> list[Item]:
+    """Return all items but the queues and exchanges that are auto-delete or not durable, and their bindings."""
+    declared = items_of(definitions, "queues", "exchanges")
+    transient = {item for item in declared if item["auto_delete"] or not item["durable"]}
+    return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]
 
 
 def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, type_: str) -> Definitions:
@@ -592,8 +575,8 @@ def _unmovable_warnings(queues: Iterable[Queue]) -> Iterator[str]:
         }
 
 
-def _conflict_warnings(names: NamesBySection, cluster: str) -> Iterator[str]:
-    if conflicts := listed(names):
+def _conflict_warnings(different: Iterable[Item], cluster: str) -> Iterator[str]:
+    if conflicts := format_items(different):
         values = {"cluster": cluster, "names": conflicts}
         yield (
             _(

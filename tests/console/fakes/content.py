@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from brokers.adapters.definition_items import Item, Omission, items_of
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.interfaces.content import (
     BatchPosition,
@@ -12,11 +13,9 @@ from brokers.adapters.interfaces.content import (
     Content,
     Definitions,
     DelayedExchange,
-    ImportResult,
     OpenedQueue,
     PositionRanges,
     SourceKey,
-    definition_key,
 )
 from brokers.models import Operation
 from brokers.operations import worker
@@ -51,15 +50,15 @@ class FakeContent(Content):
     def definitions(self) -> tuple[str, Definitions]:
         return "cafe", self.current_definitions
 
-    def import_definitions(self, definitions: Definitions) -> ImportResult:
+    def import_definitions(self, definitions: Definitions) -> list[Omission]:
         self.imported.append(definitions)
         for section, rows in definitions.items():
-            known = {definition_key(section, row) for row in self.current_definitions.get(section, ())}
+            known = items_of(self.current_definitions, section)
             self.current_definitions[section] = [
                 *self.current_definitions.get(section, ()),
-                *(dict(row) for row in rows if definition_key(section, row) not in known),
+                *(dict(row) for row in rows if Item(section, row) not in known),
             ]
-        return ImportResult({"queues": 1}, {}, [])
+        return []
 
     def delayed_exchanges(self) -> list[DelayedExchange]:
         return self.exchanges

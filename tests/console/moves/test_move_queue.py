@@ -21,7 +21,7 @@ from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
-from brokers.engine.control.definition_rows import SECTIONS
+from brokers.engine.control.definitions import SECTIONS
 from brokers.models import Cluster, RoleLimit
 from brokers.moves import shovels as move_shovels
 from brokers.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions

@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 import zstandard
 
+from brokers.adapters.definition_items import Item
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.interfaces.content import Definitions, definition_key
+from brokers.adapters.interfaces.content import Definitions
 from brokers.backups import parts
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
@@ -274,5 +275,5 @@ def test_legacy_definitions_are_upgraded_to_current_format() -> None:
     ]
     assert upgraded["policies"] == [{"vhost": "/", "name": "bound", **rules, "apply-to": "all"}]
     present = {**binding, "destination_type": "queue"}
-    assert definition_key("bindings", upgraded["bindings"][0]) == definition_key("bindings", present)
+    assert Item("bindings", upgraded["bindings"][0]) == Item("bindings", present)
     assert upgrade_definitions(upgraded) == upgraded

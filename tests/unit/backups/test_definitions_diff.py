@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from brokers.adapters.embedded.definitions import supported_vhost
-from brokers.backups.definitions_diff import differing_fields
+from brokers.adapters.definition_items import Item, format_items
 from brokers.backups.reader import with_explicit_default_types
 
 
@@ -20,11 +21,66 @@ from brokers.backups.reader import with_explicit_default_types
 )
 def test_default_queue_type_is_not_a_difference(first: object, second: object, is_different: bool) -> None:
     for saved, present in ((first, second), (second, first)):
-        assert bool(differing_fields("queues", {"arguments": saved}, {"arguments": present})) == is_different
+        fields = Item("queues", {"arguments": saved}).differing_fields(Item("queues", {"arguments": present}))
+        assert bool(fields) == is_different
 
 
 def test_older_backup_does_not_restore_a_default_queue_type() -> None:
     older = {"name": "old", "metadata": {"default_queue_type": "quorum"}}
     newer = {**older, "default_queue_type": "quorum"}
     vhosts = with_explicit_default_types({"vhosts": [older, newer]})["vhosts"]
-    assert [supported_vhost(row)["default_queue_type"] for row in vhosts] == ["", "quorum"]
+    assert [Item("vhosts", row)["default_queue_type"] for row in vhosts] == ["", "quorum"]
+
+
+@pytest.mark.parametrize(
+    ("section", "variant", "usual"),
+    [
+        (
+            "vhosts",
+            {"metadata": {"tags": "a, b", "description": "x"}, "description": "y"},
+            {"tags": ["a", "b"], "description": "y"},
+        ),
+        ("users", {"tags": "", "limits": [], "password_hash": None}, {"tags": [], "limits": {}}),
+        ("exchanges", {"durable": "false", "arguments": []}, {"durable": False, "arguments": {}}),
+        (
+            "queues",
+            {"durable": "false", "arguments": {"x-queue-type": "undefined"}},
+            {"durable": "false", "arguments": {}},
+        ),
+        (
+            "parameters",
+            {"component": "vhost-limits", "value": []},
+            {"component": "vhost-limits", "value": {}},
+        ),
+        (
+            "parameters",
+            {"component": "operator_policy", "value": {"definition": [["max-length", 1]]}},
+            {"component": "operator_policy", "value": {"definition": {"max-length": 1}}},
+        ),
+        ("global_parameters", {"value": []}, {"value": []}),
+    ],
+)
+def test_variants_are_read_in_the_usual_notation(
+    section: str, variant: dict[str, Any], usual: dict[str, Any]
+) -> None:
+    assert Item(section, variant).fields == usual
+
+
+def test_binding_is_identified_by_its_routing_key_and_unordered_arguments() -> None:
+    def binding(**fields: object) -> Item:
+        return Item(
+            "bindings",
+            {"vhost": "/", "source": "e", "destination_type": "queue", "destination": "q", **fields},
+        )
+
+    assert binding() == binding(routing_key="", arguments=[]) != binding(routing_key="#")
+    assert binding(arguments={"a": 1, "b": 2}) == binding(arguments={"b": 2, "a": 1}) != binding()
+    assert (
+        binding(arguments={"a": 1}).label
+        == """binding 'e' → queue 'q' with key '' and {"a": 1} in vhost '/'"""
+    )
+
+
+def test_long_list_of_items_is_truncated() -> None:
+    items = [Item("users", {"name": "ann"}), *(Item("queues", {"name": name}) for name in "jihgfedcba")]
+    assert format_items(items) == "queues: a, b, c, d, e, f, g, h, +2; users: ann"
