@@ -14,8 +14,8 @@ from brokers.engine.core.messages.dead_lettering import mark_republished
 from brokers.engine.core.metadata.topology import DEFAULT_EXCHANGE, DELAY_QUEUE
 from brokers.engine.core.routing.consistent_hash import lazy_headers
 from brokers.engine.core.routing.router import route as find_queues
+from brokers.engine.management.publisher import ConfirmedPublisher
 from brokers.engine.node.cluster.rpc import Api, Committer, Method, check_exists
-from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata
@@ -70,29 +70,14 @@ class MessagesApi(Api):
             return {"routed": False, "queues": []}
         counters.routed += 1
         counters.extra_copies += len(queues) - 1
-        sink = _ConfirmSink()
-        self._queues.publish(queues, Gather(sink), 1, route, header, body)
+        publisher = ConfirmedPublisher(self._queues)
+        publisher.publish(0, queues, route, header, body)
         self._scheduler.wake()
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-                is_accepted = await sink.future
+                await publisher.drain()
         except TimeoutError:
             raise outcome_unknown(f"the message was not confirmed within {CONFIRM_TIMEOUT_S:g} s") from None
-        if not is_accepted:
+        if publisher.rejected:
             raise conflict("a queue is full and rejected the message")
         return {"routed": True, "queues": [queue.name for queue in queues if queue.type != DELAY_QUEUE]}
-
-
-class _ConfirmSink:
-    """Receives the publisher confirm of a single message, and resolves ``future``: True for ack, False for nack."""
-
-    def __init__(self) -> None:
-        self.future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-
-    def on_acked(self, first: int, last: int) -> None:
-        if not self.future.done():
-            self.future.set_result(True)
-
-    def on_nacked(self, first: int, last: int) -> None:
-        if not self.future.done():
-            self.future.set_result(False)

@@ -46,9 +46,9 @@ from brokers.engine.core.routing.router import route as find_queues
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.management.browse import MAX_SCANNED_MESSAGES, SEARCH_TIME_LIMIT_S, BrowseSelection, scan
 from brokers.engine.management.history import StoredMessage, position_at
+from brokers.engine.management.publisher import ConfirmedPublisher
 from brokers.engine.node.cluster.rpc import LeaderApi, LeaderQueue, LeaderRouter, at_leader, check_exists
 from brokers.engine.node.pacing import Pacer
-from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata
@@ -95,23 +95,6 @@ class RedriveBatch:
     target_groups: set[int] = field(default_factory=set)
     """The Raft group IDs of the queues to which the batch's messages were published."""
     task: asyncio.Task[dict[str, Any]] = field(init=False)
-
-
-class _ConfirmSink:
-    """Collects the publisher confirms of a batch: the acked and the nacked delivery tags."""
-
-    def __init__(self) -> None:
-        self.changed = asyncio.Event()
-        self.confirmed_tags: set[int] = set()
-        self.rejected_tags: set[int] = set()
-
-    def on_acked(self, first: int, last: int) -> None:
-        self.confirmed_tags.update(range(first, last + 1))
-        self.changed.set()
-
-    def on_nacked(self, first: int, last: int) -> None:
-        self.rejected_tags.update(range(first, last + 1))
-        self.changed.set()
 
 
 class RedriveApi(LeaderApi):
@@ -266,10 +249,8 @@ class RedriveApi(LeaderApi):
         originals: list[dict[str, Any]],
     ) -> list[int]:
         """Publish the messages, and return the positions of those that all target queues confirmed."""
-        sink = _ConfirmSink()
-        gather = Gather(sink)
-        tags: dict[int, int] = {}
-        pacer = Pacer()
+        publisher, pacer = ConfirmedPublisher(self._queues), Pacer()
+        published = []
         for message in messages:
             await pacer.pace()
             check_leader(replica, batch.leader)
@@ -286,20 +267,18 @@ class RedriveApi(LeaderApi):
             except WorkLimitExceeded:
                 skipped[coded_text(TextCode.SKIPPED_WORK_LIMIT)] += 1
                 continue
-            tag = len(tags) + 1
-            tags[tag] = message.position
+            published.append(message.position)
             batch.target_groups.update(queue.group for queue in queues)
-            self._queues.publish(queues, gather, tag, route, header, body)
+            publisher.publish(message.position, queues, route, header, body)
         self._scheduler.wake()
-        while len(sink.confirmed_tags) + len(sink.rejected_tags) < len(tags):
-            sink.changed.clear()
+        while publisher.in_flight:
             try:
                 async with asyncio.timeout(1.0):
-                    await sink.changed.wait()
+                    await publisher.wait()
             except TimeoutError:
                 check_leader(replica, batch.leader)
-        skipped[coded_text(TextCode.SKIPPED_QUEUE_FULL)] += len(sink.rejected_tags)
-        return [tags[tag] for tag in sorted(sink.confirmed_tags)]
+        skipped[coded_text(TextCode.SKIPPED_QUEUE_FULL)] += len(publisher.rejected)
+        return [position for position in published if position not in publisher.rejected]
 
     def _prepare(
         self, options: RedriveOptions, info: QueueInfo, message: StoredMessage

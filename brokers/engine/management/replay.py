@@ -42,6 +42,7 @@ from brokers.engine.management.history import (
     oldest_position,
     position_at,
 )
+from brokers.engine.management.publisher import ConfirmedPublisher
 from brokers.engine.node.cluster.rpc import (
     Api,
     Calls,
@@ -53,7 +54,6 @@ from brokers.engine.node.cluster.rpc import (
 )
 from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.queues.replicas import QueueReplica
-from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata
@@ -147,7 +147,7 @@ class Destination:
 
 
 class ReplayJob:
-    """A running replay. It republishes retained messages and receives their publisher confirms."""
+    """A running replay. It stops at the first message that a full queue rejects."""
 
     def __init__(
         self,
@@ -177,8 +177,6 @@ class ReplayJob:
         self.error = ""
         self.waiting = ""
         """The reason why the job is blocked, or an empty string."""
-        self.published = 0
-        """The number of messages confirmed by all their target queues."""
         self.unroutable = 0
         self.ended_at = 0.0
         self._source = source
@@ -189,13 +187,7 @@ class ReplayJob:
         """All messages before this position have been published or skipped. Some may be unconfirmed."""
         self._destination = destination
         self._rate = rate
-        self._gather = Gather(self)
-        self._tag = 0
-        self._in_flight: dict[int, tuple[int, int]] = {}
-        """The position and size of each unconfirmed message, in order of tag and position."""
-        self._in_flight_bytes = 0
-        self._window_changed = asyncio.Event()
-        self._first_rejected: int | None = None
+        self._publisher = ConfirmedPublisher(queues)
         self._is_canceled = False
         self._last_polled_at = self._scheduler.now()
         self._task = asyncio.create_task(self._run())
@@ -206,9 +198,9 @@ class ReplayJob:
 
         Every earlier message is confirmed, filtered out, unroutable or no longer retained.
         """
-        if self._first_rejected is not None:
-            return self._first_rejected
-        first = next(iter(self._in_flight.values()), None)
+        if self._publisher.rejected:
+            return min(self._publisher.rejected)
+        first = next(iter(self._publisher.in_flight.values()), None)
         return self._read_position if first is None else first[0]
 
     def report(self) -> Row:
@@ -220,7 +212,7 @@ class ReplayJob:
             state=self.state,
             cursor=self.cursor,
             end=self._scan.end,
-            published=self.published,
+            published=self._publisher.confirmed,
             unroutable=self.unroutable,
             gone=self._scan.gone,
             waiting=self.waiting,
@@ -231,31 +223,12 @@ class ReplayJob:
     async def cancel(self, timeout_s: float) -> None:
         """Stop publishing, and wait up to ``timeout_s`` for the in-flight messages."""
         self._is_canceled = True
-        self._window_changed.set()
+        self._publisher.changed.set()
         await asyncio.wait([self._task], timeout=timeout_s)
         if not self._task.done():
             self._task.cancel()
             await asyncio.wait([self._task])
             self._end("cancelled")
-
-    # -- publisher confirms ---------------------------------------------------------------------------
-
-    def on_acked(self, first: int, last: int) -> None:
-        self.published += last - first + 1
-        self._remove_in_flight(first, last)
-
-    def on_nacked(self, first: int, last: int) -> None:
-        """Stop the job at the first message that a full queue rejected."""
-        position = self._in_flight[first][0]
-        self._first_rejected = (
-            position if self._first_rejected is None else min(position, self._first_rejected)
-        )
-        self._remove_in_flight(first, last)
-
-    def _remove_in_flight(self, first: int, last: int) -> None:
-        for tag in range(first, last + 1):
-            self._in_flight_bytes -= self._in_flight.pop(tag)[1]
-        self._window_changed.set()
 
     # -- publishing -----------------------------------------------------------------------------------
 
@@ -263,8 +236,7 @@ class ReplayJob:
         lease_task = asyncio.create_task(self._renew_lease())
         try:
             await self._publish_all()
-            while self._in_flight:
-                await self._wait_for_window()
+            await self._publisher.drain()
         except LookupError as error:
             self._fail(str(error.args[0]))
         except WorkLimitExceeded as error:
@@ -274,9 +246,9 @@ class ReplayJob:
             _log.exception("replay %s of queue %r failed", self.id, self._source.name)
             self._fail("internal error in the node that ran the replay; see its log")
         else:
-            if self._first_rejected is not None:
+            if self._publisher.rejected:
                 self._fail(
-                    f"a queue is full and rejected the messages from position {self._first_rejected} on; "
+                    f"a queue is full and rejected the messages from position {self.cursor} on; "
                     "free up space and resume"
                 )
             else:
@@ -334,9 +306,10 @@ class ReplayJob:
     def _should_stop(self) -> bool:
         if self._scheduler.now() - self._last_polled_at > UNPOLLED_TIMEOUT_S:
             self._is_canceled = True
-        return self._is_canceled or self._first_rejected is not None
+        return self._is_canceled or bool(self._publisher.rejected)
 
     async def _wait_until_publishable(self, started_at: float, sent: int) -> None:
+        publisher = self._publisher
         due = started_at + sent / self._rate if self._rate else started_at
         while not self._should_stop:
             self.waiting = self._alarms.blocked
@@ -345,15 +318,12 @@ class ReplayJob:
             elif (ahead := due - self._scheduler.now()) > 0:
                 await asyncio.sleep(min(ahead, POLL_INTERVAL_S))
             elif (
-                len(self._in_flight) >= MAX_IN_FLIGHT_MESSAGES or self._in_flight_bytes >= MAX_IN_FLIGHT_BYTES
+                len(publisher.in_flight) >= MAX_IN_FLIGHT_MESSAGES
+                or publisher.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
             ):
-                await self._wait_for_window()
+                await publisher.wait()
             else:
                 return
-
-    async def _wait_for_window(self) -> None:
-        self._window_changed.clear()
-        await self._window_changed.wait()
 
     def _publish(self, message: StoredMessage) -> None:
         vhost = self._metadata.state.vhosts.get(self._destination.vhost)
@@ -374,11 +344,7 @@ class ReplayJob:
         header = rewrite_header(mark_republished(message.header), mark, DEDUPLICATION_HEADERS)
         if self._destination.queue is None:
             self._queues.exchange_taps.observe(vhost, route, header, message.body)
-        self._tag += 1
-        size = len(header) + len(message.body)
-        self._in_flight[self._tag] = (message.position, size)
-        self._in_flight_bytes += size
-        self._queues.publish(queues, self._gather, self._tag, route, header, message.body)
+        self._publisher.publish(message.position, queues, route, header, message.body)
 
     def _fail(self, reason: str) -> None:
         self.error = reason
