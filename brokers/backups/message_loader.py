@@ -83,32 +83,26 @@ def restore_messages(
     Raises BackupError and the errors of ``Content.write``.
     """
     pending: deque[tuple[_Batch, Future[tuple[int, int]]]] = deque()
-    with (
-        closing(
-            _batches(
-                backup, targets, cursor or RestoreCursor(), max_batch_messages or content.max_batch_messages
-            )
-        ) as batches,
-        ThreadPoolExecutor(content.max_concurrent_batches) as pool,
-    ):
+    batches = _batches(
+        backup, targets, cursor or RestoreCursor(), max_batch_messages or content.max_batch_messages
+    )
+
+    def finish_oldest() -> BatchResult:
+        batch, future = pending.popleft()
+        return BatchResult(batch.target, batch.after, *future.result(), batch.size)
+
+    with closing(batches), ThreadPoolExecutor(content.max_concurrent_batches) as pool:
         try:
-            is_exhausted = False
-            while not is_exhausted or pending:
-                while not is_exhausted and len(pending) < content.max_concurrent_batches:
-                    batch = next(batches, None)
-                    if batch is None:
-                        is_exhausted = True
-                        break
-                    key = batch.target.key
-                    position = BatchPosition(
-                        batch_origin_id(run_id, batch.target.saved.key, key), batch.serial
-                    )
-                    future = pool.submit(content.write, key, batch.data, position, batch.target.mark)
-                    pending.append((batch, future))
-                if pending:
-                    batch, future = pending.popleft()
-                    written, refused = future.result()
-                    yield BatchResult(batch.target, batch.after, written, refused, batch.size)
+            for batch in batches:
+                target = batch.target
+                position = BatchPosition(batch_origin_id(run_id, target.saved.key, target.key), batch.serial)
+                pending.append(
+                    (batch, pool.submit(content.write, target.key, batch.data, position, target.mark))
+                )
+                if len(pending) >= content.max_concurrent_batches:
+                    yield finish_oldest()
+            while pending:
+                yield finish_oldest()
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 

@@ -38,7 +38,6 @@ def start(
     cluster: Cluster,
     queues: Selection = None,
     *,
-    user: object = None,
     scheduled: bool = False,
     reason: str = "",
     dispatch: bool = True,
@@ -49,7 +48,7 @@ def start(
     Raises ClusterError if the backup cannot be planned.
     """
     params = {"queues": queues, "scheduled": scheduled, "accept_risks": accept_risks}
-    operation = runner.plan_and_confirm(BackUp(), cluster, params, created_by=user, reason=reason)
+    operation = runner.plan_and_confirm(BackUp(), cluster, params, reason=reason)
     if dispatch:
         worker.start(operation)
     return operation

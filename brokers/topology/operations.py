@@ -160,16 +160,14 @@ class DeclareExchange(OperationType[DeclareExchangeParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DeclareExchangeParameters
     ) -> Plan[DeclareExchangeParameters]:
-        try:
-            cluster.topology().exchange(params.vhost, params.name)
-        except NotFound:
-            lines = [
-                _("Exchange %(name)s of type %(type)s will be declared.")
-                % {"name": params.name, "type": params.type},
-                _("Until it has a binding, messages published to it are unroutable and dropped."),
-            ]
-            return Plan(tuple(lines), (), params.public_values(), params)
-        raise PreconditionFailed(_("Exchange %s already exists. Choose another name.") % params.name)
+        if _find_exchange(cluster, params) is not None:
+            raise PreconditionFailed(_("Exchange %s already exists. Choose another name.") % params.name)
+        lines = (
+            _("Exchange %(name)s of type %(type)s will be declared.")
+            % {"name": params.name, "type": params.type},
+            _("Until it has a binding, messages published to it are unroutable and dropped."),
+        )
+        return Plan(lines, (), params.public_values(), params)
 
     def run(self, cluster: Cluster, params: DeclareExchangeParameters, report: Report) -> dict[str, Any]:
         cluster.topology().declare_exchange(Exchange(**params.public_values()))

@@ -47,7 +47,7 @@ SETUP_SCRIPT: Final = (
     "from brokers.operations import worker\n"
     "from brokers.backups import schedule\n"
     "cluster = Cluster.objects.get()\n"
-    "schedule.start(cluster, user=None, reason='accessibility check')\n"
+    "schedule.start(cluster, reason='accessibility check')\n"
     "for one in Operation.objects.filter(state='confirmed'): worker.run_slice(one.pk, 60)\n"
     "Operation.objects.create(kind='failover', cluster=cluster, target='queue axe in /', state='failed',\n"
     "    error='No majority of the replicas answered.', reason='a rehearsal')\n"

@@ -57,7 +57,7 @@ class _RestoreScope:
 
     def __init__(self, cluster: Cluster, params: RestoreParameters) -> None:
         self.archive = BackupReader(Store(), params.backup, Keys.load())
-        self.renaming = _renaming(params)
+        self.renaming = Renaming.parse(params.names, params.prefix)
         self.queues = select_queues(self.archive.manifest, params.queues)
         self.saved = self.archive.definitions()
         self.targets = [
@@ -65,7 +65,7 @@ class _RestoreScope:
                 queue,
                 self.renaming.target(queue.key),
                 f"{self.archive.manifest.name}:{queue.vhost}/{queue.name}",
-                _position_range(queue, params),
+                queue.position_range(params.since, params.until),
             )
             for queue in self.queues
         ]
@@ -287,17 +287,12 @@ class Restore(MessageTransfer[RestoreParameters]):
         return text
 
 
-def _position_range(queue: SavedQueue, params: RestoreParameters) -> tuple[int, int]:
-    return queue.position_range(params.since, params.until)
-
-
-def _renaming(params: RestoreParameters) -> Renaming:
-    return Renaming.parse(params.names, params.prefix)
-
-
 def _plan_lines(queues: Sequence[SavedQueue], renaming: Renaming, params: RestoreParameters) -> Iterator[str]:
     regular_queues = [queue for queue in queues if not queue.delayed]
-    counts = {queue.key: queue.count_in_range(*_position_range(queue, params)) for queue in regular_queues}
+    counts = {
+        queue.key: queue.count_in_range(*queue.position_range(params.since, params.until))
+        for queue in regular_queues
+    }
     numbers = {
         "messages": plurals.messages(sum(counts.values())),
         "size": size(

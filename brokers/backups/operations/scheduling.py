@@ -90,10 +90,7 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
     ) -> Plan[BackupScheduleParameters]:
         before, after = current_schedule(row), updated_schedule(row, params)
         basis = schedule_values(before)
-        for name, (label, minimum, maximum) in SCHEDULE_LIMITS.items():
-            if not minimum <= getattr(after, name) <= maximum:
-                values = {"label": label, "minimum": f"{minimum:,}", "maximum": f"{maximum:,}"}
-                raise PreconditionFailed(_("%(label)s must be between %(minimum)s and %(maximum)s.") % values)
+        _check_limits(after, SCHEDULE_LIMITS)
         resolved = params.replace(**schedule_values(after), cluster=row.slug)
         return Plan(tuple(_schedule_lines(after)), tuple(schedule_warnings(row, params)), basis, resolved)
 
@@ -111,6 +108,13 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("Saved the backup schedule.") if result["enabled"] else _("Disabled scheduled backups.")
+
+
+def _check_limits(values: object, limits: Mapping[str, tuple[object, int, int]]) -> None:
+    for name, (label, minimum, maximum) in limits.items():
+        if not minimum <= getattr(values, name) <= maximum:
+            bounds = {"label": label, "minimum": f"{minimum:,}", "maximum": f"{maximum:,}"}
+            raise PreconditionFailed(_("%(label)s must be between %(minimum)s and %(maximum)s.") % bounds)
 
 
 def _unsaved(stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]) -> Iterator[str]:
@@ -246,10 +250,7 @@ class SetArchive(OperationType[ArchiveParameters]):
             "enabled": current.enabled,
             **{name: getattr(current, name) for name in ARCHIVE_LIMITS},
         }
-        for name, (label, minimum, maximum) in ARCHIVE_LIMITS.items():
-            if not minimum <= getattr(resolved, name) <= maximum:
-                values = {"label": label, "minimum": f"{minimum:,}", "maximum": f"{maximum:,}"}
-                raise PreconditionFailed(_("%(label)s must be between %(minimum)s and %(maximum)s.") % values)
+        _check_limits(resolved, ARCHIVE_LIMITS)
         if resolved.enabled:
             cluster.logs()  # raises if the cluster has no logs to archive
         return Plan(

@@ -96,6 +96,26 @@ class Move(MessageTransfer[AnyMove]):
         return find_leftovers(ShovelLink.from_params(cluster, params), result)
 
 
+def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.Cluster:
+    for other in row.other_operable_clusters():
+        if other.slug == params.to_cluster:
+            return other
+    raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
+
+
+def _plan_values(row: models.Cluster, link: ShovelLink, messages: int) -> dict[str, Any]:
+    """Return the values of the sentences that both plans have."""
+    return {
+        "cluster": link.target_name,
+        "messages": plurals.messages(messages),
+        "time": estimate_duration(messages),
+        "shovel_cluster": link.target_name if link.inward else row.name,
+        "other": row.name if link.inward else link.target_name,
+        "addresses": ", ".join(link.addresses()),
+        "idle_seconds": IDLE_PERIOD_S,
+    }
+
+
 def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
     if not result.get("interrupted"):
         return summary
@@ -176,9 +196,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         resolved = params.replace(
             to_vhost=params.to_vhost or params.vhost, move=params.move or secrets.token_hex(6)
         )
-        other = next((item for item in row.other_operable_clusters() if item.slug == params.to_cluster), None)
-        if other is None:
-            raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
+        other = _destination_cluster(row, params)
         target_cluster = other.adapter()
         [queue] = with_known_counts(cluster, [cluster.queue(params.vhost, params.name)])
         refuse_if(move_refusal(queue))
@@ -196,14 +214,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         link = ShovelLink(cluster, other, resolved)
         refuse_if(queue_limit_refusal(target_cluster, resolved.to_vhost, int(spec.existing is None)))
         [queue] = cluster.recount_all([queue])
-        values = {
-            "messages": plurals.messages(queue.messages or 0),
-            "time": estimate_duration(queue.messages or 0),
-            "shovel_cluster": other.name if resolved.inward else row.name,
-            "other": row.name if resolved.inward else other.name,
-            "addresses": ", ".join(link.addresses()),
-            "cluster": other.name,
-        }
+        values = _plan_values(row, link, queue.messages or 0)
         lines = [
             *spec.lines(other.name),
             _("%(messages)s will be moved in about %(time)s, followed by any that are published meanwhile.")
@@ -219,7 +230,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
                 "source is empty. The move finishes when the source queue has been empty and unused for "
                 "%(idle_seconds)d s."
             )
-            % {**values, "idle_seconds": IDLE_PERIOD_S},
+            % values,
             _("The empty source queue is kept. To move back, run the same operation from the destination."),
         ]
         basis = {"queue": sorted(spec.arguments), "there": spec.existing is not None}
@@ -288,9 +299,7 @@ class MoveVHost(Move[MoveParameters]):
     def plan(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Plan[MoveParameters]:
         vhost = params.vhost
         resolved = params.replace(to_vhost=vhost, move=secrets.token_hex(6))
-        other = next((item for item in row.other_operable_clusters() if item.slug == params.to_cluster), None)
-        if other is None:
-            raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
+        other = _destination_cluster(row, params)
         refuse_if(conflicting_move(row, vhost) or conflicting_move(other, vhost))
         if vhost not in [item.name for item in cluster.administration().vhosts()]:
             raise NotFound(_("Virtual host %s does not exist.") % vhost)
@@ -314,18 +323,8 @@ class MoveVHost(Move[MoveParameters]):
         to_rabbitmq = other.kind == models.Cluster.Kind.RABBITMQ
         refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
         moving = cluster.recount_all(moving)
-        messages = sum(queue.messages or 0 for queue in moving)
-        values = {
-            "cluster": other.name,
-            "missing": format_items(missing),
-            "queues": plurals.queues(len(moving)),
-            "messages": plurals.messages(messages),
-            "time": estimate_duration(messages),
-            "shovel_cluster": other.name if link.inward else row.name,
-            "other": row.name if link.inward else other.name,
-            "addresses": ", ".join(link.addresses()),
-            "idle_seconds": IDLE_PERIOD_S,
-        }
+        values = _plan_values(row, link, sum(queue.messages or 0 for queue in moving))
+        values |= {"missing": format_items(missing), "queues": plurals.queues(len(moving))}
         lines = [
             _("These definitions will be created in %(cluster)s first: %(missing)s.") % values
             if values["missing"]
