@@ -44,6 +44,9 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Services]:
 
 
 def configured(console: Services, store: Path, **env: str) -> Services:
+    """Return the console with a new, empty backup store."""
+    # A store that lacks the backups of earlier tests would be refused as unmounted.
+    console.shell("from brokers.models import Backup; Backup.objects.all().delete()")
     return Services(console.home, MQ_BACKUPS=str(store), **env)
 
 

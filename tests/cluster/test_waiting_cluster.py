@@ -8,20 +8,20 @@ from collections.abc import Callable
 from pathlib import Path
 
 from brokers.engine.config import ClusterConfig
-from brokers.management.commands.cluster import EXIT_NO_MAJORITY
+from brokers.management.commands.cluster import EXIT_DATA_LOSS, EXIT_NO_MAJORITY
 from tests.cluster.harness import Cluster
 from tests.cluster.test_cluster_command import ClusterCommand
 from tests.cluster.test_forced_recovery import declare, publish, take_all
 
 
-def status_when_waiting(cluster: Cluster, cause: str) -> str:
-    """Wait until ``cluster status`` reports ``cause``, and return its output."""
+def status_when_waiting(cluster: Cluster, cause: str, exit_code: int = EXIT_NO_MAJORITY) -> str:
+    """Wait until ``cluster status`` reports ``cause`` with ``exit_code``, and return its output."""
     outputs = []
 
     def is_reported() -> bool:
         result = ClusterCommand(cluster.config.home)("status")
         outputs.append(result.stdout)
-        return result.returncode == EXIT_NO_MAJORITY and re.search(cause, result.stdout) is not None
+        return result.returncode == exit_code and re.search(cause, result.stdout) is not None
 
     cluster.wait_for(is_reported, f"the status reports {cause!r}")
     return outputs[-1]
@@ -55,7 +55,8 @@ def test_all_disks_are_restored_from_images(make_cluster: Callable[..., Cluster]
     for name in cluster.names:
         cluster.start_node(name)
 
-    status = status_when_waiting(cluster, "The cluster has no majority: node1, node2, node3 log outdated")
+    cause = "The cluster has no majority: node1, node2, node3 log outdated"
+    status = status_when_waiting(cluster, cause, EXIT_DATA_LOSS)
     run_suggested_recovery(cluster, status)
 
     assert cluster.names == ["node1", "node2", "node3"]

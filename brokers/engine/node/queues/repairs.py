@@ -395,9 +395,7 @@ class Repairs(Api):
                 return None  # The others can elect a leader, which refills this log.
             if not is_metadata and multi.leader_of(METADATA_GROUP) is None:
                 return None  # The metadata has to be recovered first.
-            text = (
-                "disk damage has destroyed records on so many replicas that the others cannot elect a leader"
-            )
+            text = "so many replicas have a damaged or outdated log that the others cannot elect a leader"
         else:
             return None
         if answers.unreachable:
