@@ -18,7 +18,7 @@ from brokers.connections.operations import CloseConnection
 from brokers.live.page import Context, Part, PollingPage, Rows
 from brokers.live.state import State
 from brokers.live.table import Column, Table
-from brokers.templatetags.queue_cells import CONSUMER_STATUSES
+from brokers.ui.labels import CONSUMER_STATUSES
 from brokers.ui.listing import ListingPage, sortable_column
 from brokers.ui.operation_dialog import OperationView
 from brokers.utils.authorization import VIEW

@@ -24,10 +24,10 @@ from brokers.models import Cluster, Operation
 from brokers.moves.operations.move import MoveVHost, progress_table_rows
 from brokers.operations import OPERATION_TYPES, edited_queue, requirements_of, visible_operations, worker
 from brokers.operations.base import BackgroundOperation
-from brokers.templatetags.formatting import status_labels
 from brokers.ui.base import ClusterView
 from brokers.ui.downloads import lines_download, streaming_download
 from brokers.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters, parse_whole_number
+from brokers.ui.labels import status_labels
 from brokers.utils import csv_export
 from brokers.utils.operation_labels import operation_title
 from brokers.utils.text_search import search_filter

@@ -10,9 +10,8 @@ from django import template
 from django.forms import BoundField
 from django.templatetags.static import static
 from django.urls import reverse
-from django.utils.html import conditional_escape, format_html, format_html_join, strip_tags
+from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext as _
 
 from brokers.adapters.types import Queue
 from brokers.live.colors import metric_color
@@ -20,6 +19,7 @@ from brokers.models import SavedView
 from brokers.moves.shovels import move_unsupported_reason
 from brokers.ui import client_snippets, navigation
 from brokers.ui.base import can_open
+from brokers.ui.labels import as_sentence
 from brokers.utils import naming
 from brokers.utils.authorization import Access, Resource
 from brokers.utils.installation import is_container
@@ -115,6 +115,7 @@ def can_read_queue(context: template.Context, vhost: str, name: str) -> bool:
 
 register.simple_tag(client_snippets.publish_snippets)
 register.simple_tag(is_container)
+register.filter(as_sentence)
 
 
 @register.simple_tag
@@ -249,16 +250,6 @@ def unsupported_reason(context: template.Context, capability: str) -> SafeString
 def unsupported_move_reason(context: template.Context) -> SafeString:
     """Return why queues cannot be moved from the current cluster, or "" if they can."""
     return as_sentence(move_unsupported_reason(context["cluster"]))
-
-
-@register.filter
-def as_sentence(text: str) -> SafeString:
-    """Translate and escape an adapter message, capitalize it, and end it with a period."""
-    escaped = conditional_escape(text)
-    if not escaped:
-        return escaped
-    end = "" if escaped.endswith((".", "。")) else _(".")
-    return SafeString(f"{escaped[:1].upper()}{escaped[1:]}{end}")
 
 
 class CapabilityNode(template.Node):

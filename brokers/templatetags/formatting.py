@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from django import template
 from django.urls import reverse
 from django.utils import timezone
-from django.utils.functional import Promise
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -20,8 +18,9 @@ from django.utils.translation import gettext_lazy as lazy
 
 from brokers.adapters.types import Queue
 from brokers.live.state import Totals
+from brokers.ui.labels import STATUS_STYLES, StatusStyle
+from brokers.ui.message_display import decode_table_value
 from brokers.utils import naming
-from brokers.utils.bounded_json import json_default
 from brokers.utils.formatting import (
     UNKNOWN,
     abbreviate,
@@ -43,9 +42,6 @@ register.filter(size)
 register.filter(percent)
 register.filter(millis)
 register.filter(duration)
-
-_YEAR_9999_TIMESTAMP: Final = 253_370_764_800
-"""The start of the last year that a datetime supports. Some clients send milliseconds and exceed it."""
 
 
 @register.filter
@@ -91,31 +87,6 @@ def timestamp(value: datetime | float | None) -> str | SafeString:
     # Label UTC explicitly, so that it is not mistaken for local time.
     zone = " UTC" if local_time.tzname() == "UTC" else ""
     return _time_element(local_time, local_time.strftime("%H:%M:%S" if today else "%Y-%m-%d %H:%M:%S") + zone)
-
-
-def decode_table_value(value: object) -> object:
-    """Convert an AMQP table value to readable JSON, unwrapping tagged values like ``{"$time": 0}``.
-
-    Only the control API uses these tags. From RabbitMQ, a value that looks like one is untrusted publisher
-    data and may be malformed.
-    """
-    if isinstance(value, list):
-        return [decode_table_value(item) for item in value]
-    if not isinstance(value, dict):
-        return value
-    match value:
-        case {"$time": int(seconds)} if 0 <= seconds < _YEAR_9999_TIMESTAMP:
-            return f"{_to_local(seconds):%Y-%m-%d %H:%M:%S %Z}"
-        case {"$time": inner} | {"$decimal": inner} | {"$float": inner}:
-            return inner
-        case {"$bytes": str(inner)}:
-            try:
-                return json_default(base64.b64decode(inner))
-            except ValueError:
-                return inner
-        case {"$table": dict(inner)}:
-            value = inner
-    return {name: decode_table_value(item) for name, item in value.items()}
 
 
 @register.filter
@@ -182,65 +153,10 @@ def message_tone(level: str) -> str:
     return {"success": "good", "warning": "warn", "error": "bad"}.get(level, "")
 
 
-class _StatusStyle(NamedTuple):
-    tone: str
-    symbol: str
-    label: str | Promise
-
-
-_STATUS_STYLES: Final = {
-    "running": _StatusStyle("good", "●", lazy("running")),
-    "done": _StatusStyle("good", "●", lazy("done")),
-    "died-again": _StatusStyle("warn", "▲", lazy("done, but dead-lettered again")),
-    "partial": _StatusStyle("warn", "▲", lazy("partial")),
-    "leader": _StatusStyle("good", "★", lazy("leader")),
-    "follower": _StatusStyle("plain", "●", lazy("follower")),
-    "learner": _StatusStyle("warn", "◐", lazy("catching up")),
-    "starting": _StatusStyle("warn", "◐", lazy("starting")),
-    "draining": _StatusStyle("warn", "◐", lazy("draining")),
-    "drained": _StatusStyle("warn", "○", lazy("drained")),
-    "stopping": _StatusStyle("warn", "◐", lazy("shutting down")),
-    "stopped": _StatusStyle("warn", "■", lazy("shut down")),
-    "flow": _StatusStyle("warn", "◐", lazy("flow control")),
-    "blocked": _StatusStyle("bad", "■", lazy("blocked")),
-    "terminated": _StatusStyle("bad", "■", lazy("terminated")),
-    "not-running": _StatusStyle("bad", "■", lazy("not running")),
-    "error": _StatusStyle("bad", "■", lazy("error")),
-    "shutdown": _StatusStyle("bad", "■", lazy("shut down")),
-    "unknown": _StatusStyle("plain", "○", lazy("unknown")),
-    "electing": _StatusStyle("warn", "◐", lazy("electing")),
-    "paused": _StatusStyle("warn", "◐", lazy("paused")),
-    "breaker-open": _StatusStyle("bad", "■", lazy("breaker open")),
-    "rate-limited": _StatusStyle("plain", "◐", lazy("rate limited")),
-    "planned": _StatusStyle("plain", "○", lazy("planned")),
-    "confirmed": _StatusStyle("plain", "○", lazy("confirmed")),
-    "cancelled": _StatusStyle("plain", "○", lazy("canceled")),
-    "no-quorum": _StatusStyle("bad", "▲", lazy("no quorum")),
-    "fenced": _StatusStyle("bad", "■", lazy("fenced")),
-    "down": _StatusStyle("bad", "■", lazy("down")),
-    "failed": _StatusStyle("bad", "■", lazy("failed")),
-    "firing": _StatusStyle("bad", "■", lazy("firing")),
-    "pending": _StatusStyle("warn", "◐", lazy("pending")),
-    "acknowledged": _StatusStyle("plain", "◐", lazy("acknowledged")),
-    "resolved": _StatusStyle("good", "●", lazy("resolved")),
-    "delivered": _StatusStyle("good", "●", lazy("delivered")),
-    "waiting": _StatusStyle("plain", "○", lazy("waiting")),
-    "debug": _StatusStyle("plain", "○", lazy("debug")),
-    "info": _StatusStyle("plain", "●", lazy("info")),
-    "warning": _StatusStyle("warn", "▲", lazy("warning")),
-    "critical": _StatusStyle("bad", "■", lazy("critical")),
-}
-
-
-def status_labels(*states: str) -> dict[str, str | Promise]:
-    """Return the display label of each state."""
-    return {state: _STATUS_STYLES[state].label for state in states}
-
-
 @register.filter
 def status(state: str, label: str = "") -> SafeString:
     """Render a state as a badge with a symbol, label and color, so that color is never the only cue."""
-    style = _STATUS_STYLES.get(state, _StatusStyle("plain", "○", state))
+    style = STATUS_STYLES.get(state, StatusStyle("plain", "○", state))
     return status_badge(style.tone, style.symbol, label or style.label)
 
 

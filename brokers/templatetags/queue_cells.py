@@ -19,6 +19,7 @@ from brokers.adapters.types import Queue
 from brokers.live.page import row_cache
 from brokers.templatetags.components import sparkline
 from brokers.templatetags.formatting import replicas, status, status_badge
+from brokers.ui.labels import CONSUMER_STATUSES
 from brokers.utils.formatting import UNKNOWN, abbreviate, duration, rate, size
 
 register = template.Library()
@@ -74,14 +75,6 @@ _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
 }
 
 
-CONSUMER_STATUSES: Final = {
-    "idle": ("plain", "○", gettext_lazy("idle")),
-    "working": ("good", "●", gettext_lazy("active")),
-    "slow": ("warn", "▲", gettext_lazy("slow")),
-    "stuck": ("bad", "■", gettext_lazy("stuck")),
-    "waiting": ("plain", "◐", gettext_lazy("waiting")),
-    "unknown": ("plain", "○", gettext_lazy("unknown")),
-}
 _ORIGINS: Final = {
     "argument": gettext_lazy("the queue's argument"),
     "policy": gettext_lazy("the policy"),

@@ -5,18 +5,21 @@ from __future__ import annotations
 import base64
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from django.conf import settings
+from django.utils import timezone
 
 from brokers.adapters.interfaces.messages import CeleryTask, Failure, Message, parse_task, recorded_failure
 from brokers.models import MessageSchema
-from brokers.templatetags.formatting import decode_table_value
-from brokers.utils.bounded_json import format_json
+from brokers.utils.bounded_json import format_json, json_default
 from brokers.utils.json_text import highlight_json
 from brokers.utils.message_body import Body, DecodedBody, decode_bodies
 from brokers.utils.trace_links import TraceLink, trace_link
 
+_YEAR_9999_TIMESTAMP: Final = 253_370_764_800
+"""The start of the last year that a datetime supports. Some clients send milliseconds and exceed it."""
 MESSAGES_PER_PAGE: Final = 50
 MAX_LISTED_BODY_BYTES: Final = 1024
 MAX_SHOWN_BODY_BYTES: Final = 64 * 1024
@@ -133,3 +136,28 @@ def hex_dump(data: bytes) -> str:
         printable = "".join(chr(byte) if 32 <= byte < 127 else "." for byte in part)
         lines.append(f"{offset:08x}  {part.hex(' '):<47}  {printable}")
     return "\n".join(lines)
+
+
+def decode_table_value(value: object) -> object:
+    """Convert an AMQP table value to readable JSON, unwrapping tagged values like ``{"$time": 0}``.
+
+    Only the control API uses these tags. From RabbitMQ, a value that looks like one is untrusted publisher
+    data and may be malformed.
+    """
+    if isinstance(value, list):
+        return [decode_table_value(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    match value:
+        case {"$time": int(seconds)} if 0 <= seconds < _YEAR_9999_TIMESTAMP:
+            return f"{timezone.localtime(datetime.fromtimestamp(seconds, UTC)):%Y-%m-%d %H:%M:%S %Z}"
+        case {"$time": inner} | {"$decimal": inner} | {"$float": inner}:
+            return inner
+        case {"$bytes": str(inner)}:
+            try:
+                return json_default(base64.b64decode(inner))
+            except ValueError:
+                return inner
+        case {"$table": dict(inner)}:
+            value = inner
+    return {name: decode_table_value(item) for name, item in value.items()}

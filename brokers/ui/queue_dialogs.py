@@ -12,8 +12,8 @@ from django.utils.translation import gettext as _
 
 from brokers.adapters.types import Queue, QueueKey
 from brokers.operations.bulk import MAX_BULK_QUEUES, MAX_INLINE_QUEUES
-from brokers.queues.views.filters import parse_queue_filters, queue_predicates
 from brokers.ui.operation_dialog import OperationView
+from brokers.ui.queue_filters import parse_queue_filters, queue_predicates
 from brokers.utils.naming import NameConverter, queue_name
 
 MAX_FILTER_QUERY_CHARS: Final = 2000

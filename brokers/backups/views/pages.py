@@ -30,8 +30,8 @@ from brokers.live.watcher import get_state
 from brokers.messages.operations.export import export_definitions
 from brokers.models import Backup
 from brokers.operations.base import ADMINISTERS_CLUSTER
-from brokers.templatetags.components import as_sentence
 from brokers.ui.base import ClusterView
+from brokers.ui.labels import as_sentence
 from brokers.ui.operation_dialog import FormNotSubmitted, OperationView
 from brokers.utils.authorization import MANAGE, OPERATE, VIEW
 

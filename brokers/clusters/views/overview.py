@@ -27,9 +27,9 @@ from brokers.live.state import State
 from brokers.models import Cluster
 from brokers.nodes.operations.maintenance import DrainNode
 from brokers.nodes.views.nodes import is_unresponsive
-from brokers.queues.views.filters import DELIVERY_PREDICATES
 from brokers.queues.views.lag import longest_waiting
 from brokers.ui import navigation
+from brokers.ui.queue_filters import DELIVERY_PREDICATES
 from brokers.utils.authorization import VIEW
 
 

@@ -26,7 +26,9 @@ from brokers.live.ranking import QueueFilter, Sort
 from brokers.live.state import Delta, State
 from brokers.live.table import Column, Table, paginate_with
 from brokers.models import Cluster
-from brokers.queues.views.filters import (
+from brokers.topology.views.pages import unbind_query
+from brokers.ui.queue_dialogs import queue_form_value
+from brokers.ui.queue_filters import (
     CHECKBOX_LABELS,
     DELIVERY_LABELS,
     FILTER_PARAMS,
@@ -37,8 +39,6 @@ from brokers.queues.views.filters import (
     parse_queue_filters,
     queue_predicates,
 )
-from brokers.topology.views.pages import unbind_query
-from brokers.ui.queue_dialogs import queue_form_value
 from brokers.utils.authorization import VIEW
 from brokers.utils.naming import queue_name
 

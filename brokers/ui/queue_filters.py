@@ -10,8 +10,8 @@ from django.utils.translation import gettext_lazy as _
 
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.types import Queue
-from brokers.templatetags.formatting import status_labels
 from brokers.ui.form_values import parse_filters
+from brokers.ui.labels import status_labels
 
 STATES: Final = status_labels("running", "electing", "no-quorum", "fenced")
 TYPE_PREDICATES: Final[dict[str, Callable[[Queue], bool]]] = {
