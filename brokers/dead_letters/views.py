@@ -42,7 +42,6 @@ from brokers.ui.message_display import (
     message_details,
     with_previews,
 )
-from brokers.ui.operation_dialog import FormNotSubmitted
 from brokers.ui.queue_dialogs import QueueOperationView
 from brokers.utils.authorization import VIEW
 from brokers.utils.editable_body import (
@@ -256,16 +255,30 @@ class DeadLetterOperationView(QueueOperationView):
     fields_template = "dead_letters/_selection.html"
     has_live_preview = True
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        return {
-            **self.names,
-            **_selection_params(form),
-            "oldest": parse_whole_number(form.get("oldest", ""), _("the number of messages")),
-            "until": parse_whole_number(form.get("until", ""), _("the end position")),
-        }
+    def clean_positions(self, form: QueryDict) -> list[int] | None:
+        return parse_selection(form)[0]
+
+    def clean_groups(self, form: QueryDict) -> list[str]:
+        return parse_selection(form)[1]
+
+    def clean_search(self, form: QueryDict) -> str:
+        """Return the search, which applies only if no message is selected."""
+        return "" if self.clean_positions(form) else parse_search(form)
+
+    def clean_oldest(self, form: QueryDict) -> int | None:
+        return parse_whole_number(form.get("oldest", ""), _("the number of messages"))
+
+    def clean_until(self, form: QueryDict) -> int | None:
+        return parse_whole_number(form.get("until", ""), _("the end position"))
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
-        return {**_selection_params(form), "of_queue": self.is_from_queue_page}
+        positions, groups = parse_selection(form)
+        return {
+            "positions": positions,
+            "groups": groups,
+            "search": self.clean_search(form),
+            "of_queue": self.is_from_queue_page,
+        }
 
     def back_url(self) -> str:
         page = "queue-messages" if self.is_from_queue_page else "dead-letter-queue"
@@ -275,12 +288,6 @@ class DeadLetterOperationView(QueueOperationView):
     def is_from_queue_page(self) -> bool:
         """True if the dialog was opened from a queue's Messages tab rather than from a dead-letter page."""
         return "of_queue" in self.request.GET or "of_queue" in self.request.POST
-
-
-def _selection_params(form: QueryDict) -> dict[str, Any]:
-    """Return the selection as operation parameters. The search applies only if no message is selected."""
-    positions, groups = parse_selection(form)
-    return {"positions": positions, "groups": groups, "search": "" if positions else parse_search(form)}
 
 
 class DiscardView(DeadLetterOperationView):
@@ -310,27 +317,27 @@ class RedriveView(DeadLetterOperationView):
         title = _("Move messages from %s") if self.is_from_queue_page else _("Redrive %s")
         return title % queue_name(self.names["vhost"], self.names["name"])
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        params = super().params(form)
-        stop = form.get("stop_after", str(DEFAULT_STOP_AFTER))
-        params["stop_after"] = parse_whole_number(
-            stop, _("the limit for messages that are dead-lettered again")
-        )
-        destination = self._destination(form)
-        params["queue"] = form.get("to_queue", "").strip()[:255] if destination == "queue" else None
-        if destination == "queue" and not params["queue"]:
-            raise FormNotSubmitted
-        is_to_exchange = destination == "elsewhere"
-        params["exchange"] = form.get("exchange", "")[:255] if is_to_exchange else None
-        params["routing_key"] = (form.get("routing_key", "")[:255] or None) if is_to_exchange else None
-        params["edit"] = self._edited_message(form)
-        return params
+    def is_submitted(self, form: QueryDict) -> bool:
+        return self.clean_queue(form) != ""
+
+    def clean_stop_after(self, form: QueryDict) -> int | None:
+        text = form.get("stop_after", str(DEFAULT_STOP_AFTER))
+        return parse_whole_number(text, _("the limit for messages that are dead-lettered again"))
+
+    def clean_queue(self, form: QueryDict) -> str | None:
+        return form.get("to_queue", "").strip()[:255] if self._destination(form) == "queue" else None
+
+    def clean_exchange(self, form: QueryDict) -> str | None:
+        return form.get("exchange", "")[:255] if self._destination(form) == "exchange" else None
+
+    def clean_routing_key(self, form: QueryDict) -> str | None:
+        return (form.get("routing_key", "")[:255] or None) if self._destination(form) == "exchange" else None
 
     def _destination(self, form: QueryDict) -> str:
-        """Return "back" (the original queue), "queue" or "elsewhere" (an exchange)."""
+        """Return "back" (the original queue), "queue" or "exchange"."""
         return form.get("to") or ("queue" if self.is_from_queue_page else "back")
 
-    def _edited_message(self, form: QueryDict) -> dict[str, Any] | None:
+    def clean_edit(self, form: QueryDict) -> dict[str, Any] | None:
         """Return the edited message, or None if unchanged. Raises ``ValueError`` and ``ClusterError``."""
         if "properties" not in form:
             return None

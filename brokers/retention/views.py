@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partialmethod
 from typing import Any, ClassVar, Final
 
 from django.http import QueryDict
@@ -13,7 +14,6 @@ from brokers.live.state import State
 from brokers.operations.base import OperationType
 from brokers.retention.operations import RULES, SetRetention, retention_periods, shortened_kinds
 from brokers.ui.form_values import parse_whole_number
-from brokers.ui.operation_dialog import FormNotSubmitted
 from brokers.ui.settings_base import AccessControlView, BaseSettingsPage
 from brokers.utils.authorization import MANAGE
 
@@ -48,15 +48,22 @@ class SetRetentionView(AccessControlView):
     fields_template = "retention/_fields.html"
     has_live_preview = True
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        if not any(kind in form for kind in RULES):
-            raise FormNotSubmitted
-        periods: dict[str, Any] = {}
-        for kind, rule in RULES.items():
-            number = parse_whole_number(form.get(kind, ""), str(rule.title), MAX_RETENTION_VALUE)
-            if number is not None:
-                periods[kind] = number * TIME_UNITS[_validate_unit(form.get(f"{kind}-unit", ""))][1]
-        return periods
+    def is_submitted(self, form: QueryDict) -> bool:
+        return any(kind in form for kind in RULES)
+
+    def _period(self, kind: str, form: QueryDict) -> int | None:
+        """Return the period of ``kind`` in seconds, or None if its input is empty."""
+        number = parse_whole_number(form.get(kind, ""), str(RULES[kind].title), MAX_RETENTION_VALUE)
+        return (
+            None if number is None else number * TIME_UNITS[_validate_unit(form.get(f"{kind}-unit", ""))][1]
+        )
+
+    clean_samples_1s = partialmethod(_period, "samples_1s")
+    clean_samples_10s = partialmethod(_period, "samples_10s")
+    clean_samples_1m = partialmethod(_period, "samples_1m")
+    clean_samples_10m = partialmethod(_period, "samples_10m")
+    clean_exports = partialmethod(_period, "exports")
+    clean_events = partialmethod(_period, "events")
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         rows = []
@@ -68,11 +75,11 @@ class SetRetentionView(AccessControlView):
 
     def confirmation_text(self, form: QueryDict) -> str:
         try:
-            params = self.params(form)
+            changes = self.parameters(form).changes()
         except ValueError:
             return ""
         before = retention_periods()
-        after = before | {kind: timedelta(seconds=seconds) for kind, seconds in params.items()}
+        after = before | {kind: timedelta(seconds=seconds) for kind, seconds in changes.items()}
         return "delete" if shortened_kinds(before, after) else ""
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from datetime import UTC, date, datetime, time, timedelta
-from typing import Final
+from typing import Any, Final
 
 from django.db.models import Q
+from django.forms import Form
 from django.http import QueryDict
 from django.utils import timezone
 from django.utils.dateparse import parse_date
@@ -18,6 +19,13 @@ from brokers.adapters.interfaces.messages import MessageSearch
 
 MAX_SELECTED_ITEMS = 1000
 """The number of messages or dead-letter groups that can be selected individually."""
+
+
+def cleaned_data(form: Form) -> dict[str, Any]:
+    """Return the values of a bound Django form. Raises ``ValueError`` with its first error."""
+    if not form.is_valid():
+        raise ValueError(next(iter(form.errors.values()))[0])
+    return form.cleaned_data
 
 
 def parse_search(form: QueryDict) -> str:

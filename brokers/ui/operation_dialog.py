@@ -11,7 +11,7 @@ import json
 import secrets
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.functional import Promise
@@ -88,12 +88,12 @@ class OperationView(ClusterView):
         """Return ``initial``. Override this for values that depend on the request."""
         return self.initial
 
+    @final
     def params(self, form: QueryDict) -> dict[str, Any]:
         """Return the values for the operation's model. Raises ``ValueError``.
 
         Each field comes from the first of these sources that has it: ``fixed_params``, the URL, the view's method
-        ``clean_<field>(form)``, the input with the field's name, and ``get_initial()``. Override this method only
-        if several fields depend on each other.
+        ``clean_<field>(form)``, the input with the field's name, and ``get_initial()``.
         """
         if not self.is_submitted(form):
             raise FormNotSubmitted

@@ -32,7 +32,7 @@ from brokers.access.operations import (
 from brokers.adapters.interfaces.administration import VHost
 from brokers.operations.base import OperationType
 from brokers.ui.form_values import MAX_NAME_LENGTH, parse_whole_number
-from brokers.ui.operation_dialog import FormNotSubmitted, is_preview_request
+from brokers.ui.operation_dialog import is_preview_request
 from brokers.ui.settings_base import AccessControlView
 
 USER_TAGS: Final = ("administrator", "monitoring", "policymaker", "management", "impersonator")
@@ -73,6 +73,12 @@ def is_edited(form: QueryDict, name: str) -> bool:
     return name in form and form[name] != form.get(f"initial-{name}")
 
 
+def parse_edited_limits(form: QueryDict, names: Collection[str], maximum: int) -> dict[str, int | None]:
+    """Return the limits that the user has edited. None removes a limit. Raises ``ValueError``."""
+    edited = [name for name in names if is_edited(form, name)]
+    return {name: parse_whole_number(form.get(name, ""), _("the limit"), maximum) for name in edited}
+
+
 def form_values(form: QueryDict, initial: Mapping[str, object]) -> dict[str, Any]:
     """Return the ``values`` of a dialog's fields and their ``initial`` values, for ``is_edited``."""
     # Browsers strip line breaks from the value of a text input.
@@ -94,26 +100,29 @@ class SetVHostView(AccessControlView):
     fields_template = "access/_vhost_fields.html"
     has_live_preview = True
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        if "description" not in form and not form.get("vhost"):
-            raise FormNotSubmitted
-        form = self._with_checkbox(form)
-        edited = {name: str(form[name]) for name in form if is_edited(form, name)}
-        if (queue_type := edited.get("default_queue_type") or None) not in (*QUEUE_TYPES, None):
+    def is_submitted(self, form: QueryDict) -> bool:
+        return "description" in form or bool(form.get("vhost"))
+
+    def clean_vhost(self, form: QueryDict) -> str:
+        return parse_name(form, "vhost", _("Enter a virtual host name."))
+
+    def clean_description(self, form: QueryDict) -> str | None:
+        return (
+            form.get("description", "").strip()[:MAX_NAME_LENGTH] if is_edited(form, "description") else None
+        )
+
+    def clean_default_queue_type(self, form: QueryDict) -> str | None:
+        queue_type = form.get("default_queue_type") if is_edited(form, "default_queue_type") else None
+        if queue_type and queue_type not in QUEUE_TYPES:
             raise ValueError(_("The default queue type must be one of: %s.") % ", ".join(QUEUE_TYPES))
-        return {
-            "vhost": parse_name(form, "vhost", _("Enter a virtual host name.")),
-            "description": edited["description"].strip()[:MAX_NAME_LENGTH]
-            if "description" in edited
-            else None,
-            "default_queue_type": queue_type,
-            "limits": {
-                limit: parse_whole_number(edited[limit], _("the limit"), MAX_VHOST_LIMIT)
-                for limit in LIMITS
-                if limit in edited
-            },
-            "tracing": bool(edited["tracing"]) if "tracing" in edited else None,
-        }
+        return queue_type or None
+
+    def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
+        return parse_edited_limits(form, LIMITS, MAX_VHOST_LIMIT)
+
+    def clean_tracing(self, form: QueryDict) -> bool | None:
+        form = self._with_checkbox(form)
+        return bool(form["tracing"]) if is_edited(form, "tracing") else None
 
     @staticmethod
     def _with_checkbox(form: QueryDict) -> QueryDict:
@@ -236,10 +245,7 @@ class SetUserLimitsView(AccessControlView):
     submission_inputs = tuple(USER_LIMITS)
 
     def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
-        edited = [limit for limit in USER_LIMITS if is_edited(form, limit)]
-        return {
-            limit: parse_whole_number(form.get(limit, ""), _("the limit"), MAX_USER_LIMIT) for limit in edited
-        }
+        return parse_edited_limits(form, USER_LIMITS, MAX_USER_LIMIT)
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         user = find_user(self.cluster.adapter(), self.names["user"])

@@ -34,10 +34,11 @@ from brokers.models import Archive
 from brokers.operations.base import Plan
 from brokers.ui.form_values import (
     DATETIME_LOCAL_FORMAT,
+    cleaned_data,
     format_timestamp,
     parse_timestamp,
 )
-from brokers.ui.operation_dialog import FormNotSubmitted, OperationView, is_preview_request
+from brokers.ui.operation_dialog import OperationView, is_preview_request
 from brokers.ui.queue_dialogs import BulkQueueOperationView, parse_queue_key, queue_form_value
 from brokers.utils.naming import queue_name
 
@@ -174,9 +175,10 @@ class RecoveryPointForm(forms.Form):
 
     def selection(self) -> list[list[str]] | None:
         """Return the selected queue keys as operation parameters, or None for all queues."""
-        if self.cleaned_data["what"] == "all":
+        data = cleaned_data(self)
+        if data["what"] == "all":
             return None
-        return [list(track.key) for track in self.tracks if track.group in self.cleaned_data["queues"]]
+        return [list(track.key) for track in self.tracks if track.group in data["queues"]]
 
 
 class RecoverView(OperationView):
@@ -189,6 +191,7 @@ class RecoverView(OperationView):
     parent = ("backups",)
     fields_template = "backups/_recover_fields.html"
     has_live_preview = True
+    submission_inputs = ("at",)
     recovery_form: RecoveryPointForm | None = None
     """The parsed form, cached for the request."""
 
@@ -197,22 +200,21 @@ class RecoverView(OperationView):
             return render(request, "backups/no_archive.html", {"cluster": self.cluster})
         return super().get(request, **kwargs)
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        archive, archived, _earliest, latest = self._archive
-        if "at" not in form:
-            raise FormNotSubmitted
-        recovery_form = self._form(form)
-        if not recovery_form.is_valid():
-            raise ValueError(next(iter(recovery_form.errors.values()))[0])
-        selection = recovery_form.selection()
+    def clean_archive(self, form: QueryDict) -> str:
+        return self._archive[1].name
+
+    def clean_store(self, form: QueryDict) -> str:
+        return self._archive[0].store
+
+    def clean_at(self, form: QueryDict) -> float:
+        _row, archived, _earliest, latest = self._archive
+        return _recovery_timestamp(archived, cleaned_data(self._form(form))["at"], latest)
+
+    def clean_queues(self, form: QueryDict) -> list[list[str]] | None:
+        selection = self._form(form).selection()
         if selection == []:
             raise ValueError(_("Choose at least one queue."))
-        return {
-            "store": archive.store,
-            "archive": archived.name,
-            "at": _recovery_timestamp(archived, recovery_form.cleaned_data["at"], latest),
-            "queues": selection,
-        }
+        return selection
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         _row, _archived, earliest, latest = self._archive

@@ -31,8 +31,9 @@ from brokers.messages.operations.export import export_definitions
 from brokers.models import Backup
 from brokers.operations.base import ADMINISTERS_CLUSTER
 from brokers.ui.base import ClusterView
+from brokers.ui.form_values import cleaned_data
 from brokers.ui.labels import as_sentence
-from brokers.ui.operation_dialog import FormNotSubmitted, OperationView
+from brokers.ui.operation_dialog import OperationView
 from brokers.utils.authorization import MANAGE, OPERATE, VIEW
 
 MAX_BACKUPS_LISTED: Final = 100
@@ -136,7 +137,7 @@ class RestoreForm(forms.Form):
     all_definitions = forms.BooleanField(required=False)
     what = forms.ChoiceField(choices=list(SCOPE_CHOICES.items()))
     queues = forms.TypedMultipleChoiceField(required=False, coerce=int)
-    before = forms.CharField(required=False, max_length=100, strip=False)
+    prefix = forms.CharField(required=False, max_length=100, strip=False)
     names = forms.CharField(required=False, max_length=100_000)
     since = forms.DateTimeField(required=False, error_messages=INVALID_TIME_ERRORS)
     until = forms.DateTimeField(required=False, error_messages=INVALID_TIME_ERRORS)
@@ -145,22 +146,6 @@ class RestoreForm(forms.Form):
         super().__init__(*args, **kwargs)
         self.rows = {row.number: row for row in backup.queues.defer("runs", "parts")}
         self.fields["queues"].choices = [(n, str(row)) for n, row in self.rows.items()]  # type: ignore[attr-defined]  # a choice field
-
-    def params(self, backup: Backup) -> dict[str, Any]:
-        """Return the cleaned data as operation parameters."""
-        data = self.cleaned_data
-        selected_queues = {"all": None, "none": []}.get(
-            data["what"], [list(self.rows[n].key) for n in data["queues"]]
-        )
-        return {
-            "backup": backup.name,
-            "definitions": data["definitions"],
-            "all_definitions": data["all_definitions"],
-            "queues": selected_queues,
-            "prefix": data["before"],
-            "names": data["names"],
-            **{name: data[name] and int(data[name].timestamp()) for name in ("since", "until")},
-        }
 
     def clean_names(self) -> list[list[str]]:
         """Parse the rename rules into the format that ``Renaming.parse`` expects."""
@@ -177,6 +162,8 @@ class RestoreView(BackupOperationView):
     title = gettext_lazy("Restore %s")
     fields_template = "backups/_restore_fields.html"
     has_live_preview = True
+    submission_inputs = ("what",)
+    verbatim_inputs = ("prefix",)
     restore_form: RestoreForm | None = None
     """The parsed form, cached for the request."""
 
@@ -195,13 +182,24 @@ class RestoreView(BackupOperationView):
             self.restore_form = RestoreForm(self.backup, form if "what" in form else None, initial=initial)
         return self.restore_form
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
+    def clean_queues(self, form: QueryDict) -> list[list[str]] | None:
         restore_form = self.form(form)
-        if not restore_form.is_bound:
-            raise FormNotSubmitted
-        if not restore_form.is_valid():
-            raise ValueError(next(iter(restore_form.errors.values()))[0])
-        return restore_form.params(self.backup)
+        data = cleaned_data(restore_form)
+        selected_queues = [list(restore_form.rows[number].key) for number in data["queues"]]
+        return {"all": None, "none": []}.get(data["what"], selected_queues)
+
+    def clean_names(self, form: QueryDict) -> Any:
+        return cleaned_data(self.form(form))["names"]
+
+    def clean_since(self, form: QueryDict) -> int | None:
+        return self._timestamp(form, "since")
+
+    def clean_until(self, form: QueryDict) -> int | None:
+        return self._timestamp(form, "until")
+
+    def _timestamp(self, form: QueryDict, name: str) -> int | None:
+        at = cleaned_data(self.form(form))[name]
+        return None if at is None else int(at.timestamp())
 
     def confirmation_text(self, form: QueryDict) -> str:
         return self.cluster.name

@@ -202,6 +202,7 @@ class ReplayView(QueueOperationView):
     fields_template = "messages/replay/_fields.html"
     details_template = "messages/replay/_messages.html"
     has_live_preview = True
+    fixed_params: ClassVar = {"headers": None, "to_vhost": None, "preview": PREVIEW_MESSAGE_COUNT}
     preview_messages: Sequence[Message] = ()
 
     def plan(self, form: QueryDict) -> Plan:
@@ -209,29 +210,33 @@ class ReplayView(QueueOperationView):
         self.preview_messages = plan.messages
         return plan
 
-    def params(self, form: QueryDict) -> dict[str, Any]:
-        def field_value(name: str) -> str:
-            return str(form.get(name, "")).strip()[:MAX_FIELD_LENGTH]
+    def clean_first(self, form: QueryDict) -> int | None:
+        return parse_position(_field_value(form, "first"))
 
-        params: dict[str, Any] = {
-            **self.names,
-            "first": parse_position(field_value("first")),
-            "end": parse_position(field_value("end")),
-            "since": parse_timestamp(field_value("since")),
-            "until": parse_timestamp(field_value("until")),
-            "key": field_value("key"),
-            "search": parse_search(form),
-            "preview": PREVIEW_MESSAGE_COUNT,
-        }
-        destination = form.get("to", "same")
-        if destination == "queue":
-            if not field_value("to_queue"):
-                raise ValueError(_("enter the queue to replay into"))
-            params["to_queue"] = field_value("to_queue")
-        elif destination == "exchange":
-            params["to_exchange"] = field_value("to_exchange")
-            params["to_key"] = field_value("to_key") or None
-        return params
+    def clean_end(self, form: QueryDict) -> int | None:
+        return parse_position(_field_value(form, "end"))
+
+    def clean_since(self, form: QueryDict) -> float | None:
+        return parse_timestamp(_field_value(form, "since"))
+
+    def clean_until(self, form: QueryDict) -> float | None:
+        return parse_timestamp(_field_value(form, "until"))
+
+    def clean_search(self, form: QueryDict) -> str:
+        return parse_search(form)
+
+    def clean_to_queue(self, form: QueryDict) -> str | None:
+        if form.get("to") != "queue":
+            return None
+        if not (queue := _field_value(form, "to_queue")):
+            raise ValueError(_("enter the queue to replay into"))
+        return queue
+
+    def clean_to_exchange(self, form: QueryDict) -> str | None:
+        return _field_value(form, "to_exchange") if form.get("to") == "exchange" else None
+
+    def clean_to_key(self, form: QueryDict) -> str | None:
+        return (_field_value(form, "to_key") or None) if form.get("to") == "exchange" else None
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         if self.preview_messages:
@@ -239,6 +244,10 @@ class ReplayView(QueueOperationView):
             record_message_access(self.cluster, "viewed", queue, preview=self.kind.name)
         times = {name: _time_field_value(form.get(name, "")) for name in ("since", "until")}
         return {**times, "rows": with_previews(self.preview_messages, self.names["name"])}
+
+
+def _field_value(form: QueryDict, name: str) -> str:
+    return form.get(name, "").strip()[:MAX_FIELD_LENGTH]
 
 
 def _time_field_value(text: str) -> str:

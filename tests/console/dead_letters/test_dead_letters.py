@@ -153,7 +153,7 @@ def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
 
 
 def test_redrive_a_group_to_another_exchange(operator: Client, dead_letters: FakeDeadLetters) -> None:
-    form = {"group": "bb", "to": "elsewhere", "exchange": "shop", "routing_key": "", "rate": "1000"}
+    form = {"group": "bb", "to": "exchange", "exchange": "shop", "routing_key": "", "rate": "1000"}
     operation = run_operation(operator, "redrive", form)
     assert operation.result["done"] == 3
     assert operation.rate == 1000
