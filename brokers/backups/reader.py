@@ -1,11 +1,9 @@
-"""Read a backup's files, definitions and messages, including those in older formats."""
+"""Read a backup's files, definitions and messages."""
 
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterator, Sequence
 
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.interfaces.content import Definitions
@@ -16,9 +14,6 @@ from brokers.backups.parts import decode_blocks, fetch_verified, get_file, split
 from brokers.backups.selection import Selection
 from brokers.backups.store import Store
 from brokers.utils.translatable import gettext as _
-
-EMBEDDED_CLUSTER_ID: Final = re.compile("[0-9a-f]{32}")
-"""Matches the ID of an embedded cluster. RabbitMQ's IDs start with ``rabbitmq-cluster-id-``."""
 
 
 class BackupReader:
@@ -39,7 +34,7 @@ class BackupReader:
         fetch_verified(self._store, self.manifest.name, file)
 
     def definitions(self) -> Definitions:
-        """Return the backup's definitions in the current format."""
+        """Return the backup's definitions."""
         raw = self._get(self.manifest.definitions)
         try:
             definitions = json.loads(raw)
@@ -53,9 +48,7 @@ class BackupReader:
                 _("the definitions in backup %(name)s are corrupt: %(error)s")
                 % {"name": self.manifest.name, "error": _("expected a JSON object")}
             )
-        if EMBEDDED_CLUSTER_ID.fullmatch(self.manifest.cluster_id):
-            definitions = with_explicit_default_types(definitions)
-        return upgrade_definitions(definitions)
+        return definitions
 
     def read_part(self, file: File) -> list[MessageBlock]:
         """Return the verified message blocks of one file."""
@@ -110,57 +103,3 @@ def regroup_blocks(
         yield [rest]
     for block in message_blocks:
         yield [block]
-
-
-def with_explicit_default_types(definitions: Definitions) -> Definitions:
-    """Mark the virtual hosts of an embedded cluster that predates default queue types as having none.
-
-    Their metadata names ``quorum`` for the benefit of RabbitMQ. Restoring that as the default would give every
-    untyped queue a delivery limit.
-    """
-    vhosts = [{"default_queue_type": "", **row} for row in definitions.get("vhosts", ())]
-    return {**definitions, "vhosts": vhosts}
-
-
-def upgrade_definitions(definitions: Definitions) -> Definitions:
-    """Convert definitions from older backups to the current format."""
-    if "vhost_limits" not in definitions or "parameters" in definitions:
-        return definitions
-    sections = {
-        name: rows for name, rows in definitions.items() if name not in ("vhost_limits", "operator_policies")
-    }
-    parameters = [
-        _parameter(row, "vhost-limits", "limits", row["limits"]) for row in definitions["vhost_limits"]
-    ]
-    parameters += [
-        _parameter(row, "operator_policy", row["name"], _policy(row))
-        for row in definitions.get("operator_policies", ())
-    ]
-    return {
-        **sections,
-        "parameters": parameters,
-        "users": [_user(row) for row in definitions.get("users", ())],
-        "policies": [
-            {"vhost": row["vhost"], "name": row["name"], **_policy(row)}
-            for row in definitions.get("policies", ())
-        ],
-        "bindings": [{**row, "destination_type": row["kind"]} for row in definitions.get("bindings", ())],
-    }
-
-
-def _parameter(row: Mapping[str, Any], component: str, name: str, value: Any) -> dict[str, Any]:
-    return {"vhost": row["vhost"], "component": component, "name": name, "value": value}
-
-
-def _policy(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        "pattern": row["pattern"],
-        "apply-to": row["apply_to"],
-        "priority": row["priority"],
-        "definition": row["definition"],
-    }
-
-
-def _user(row: Mapping[str, Any]) -> dict[str, Any]:
-    algorithm, _, rest = row["password_hash"].partition("$")
-    return {**row, "password_hash": rest, **({"hashing_algorithm": algorithm} if algorithm else {})}

@@ -147,14 +147,14 @@ def drill_verdict(drill: Operation) -> Verdict:
 
 def drill_evidence(drill: Operation) -> dict[str, Any]:
     """Return one drill as JSON. Times are ISO 8601 in UTC. Durations are seconds unless named otherwise."""
-    target = DrillParameters.load(drill.params).drill_target
+    params = DrillParameters.load(drill.params)
     objective = Objective.from_params(drill.params)
     return {
         "drill": drill.pk,
-        "scope": target.scope,
+        "scope": params.scope,
         "target": drill.target,
-        "fault": drill.params["fault"],
-        "nodes": drill.params.get("nodes") or [drill.params.get("node")],
+        "fault": params.fault,
+        "nodes": params.nodes,
         "asked_by": None if drill.created_by is None else drill.created_by.get_username(),
         "reason": drill.reason,
         "confirmed": _iso(drill.created),

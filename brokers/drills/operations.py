@@ -68,7 +68,7 @@ class Drill(BackgroundOperation[DrillParameters]):
         return Plan(tuple(lines), tuple(warnings), basis, resolved)
 
     def steps(self, cluster: Cluster, job: Job[DrillParameters]) -> Generator[Step, None, dict[str, Any]]:
-        target, nodes = job.params.drill_target, _nodes(job.params)
+        target, nodes = job.params.drill_target, job.params.nodes
         completed: list[dict[str, Any]] = list(job.cursor.get("stages", []))
         recorded_fault = job.cursor.get("fault")
         if recorded_fault is not None and recorded_fault["begun"]:
@@ -213,11 +213,6 @@ def _uninterruptible_steps(
             yield step(progress)
     finally:
         stage.close()
-
-
-def _nodes(params: DrillParameters) -> list[str]:
-    """Return the nodes that receive the fault. Queue drills from older releases store only ``node``."""
-    return list(params.nodes or [params.node or ""])
 
 
 def _versions(cluster: Cluster) -> dict[str, Any]:

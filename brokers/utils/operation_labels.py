@@ -30,18 +30,6 @@ def format_target(target: str) -> str:
     return COUNT_FORMATTERS[noun](int(digits)) if noun in COUNT_FORMATTERS and digits.isdecimal() else target
 
 
-RENAMED_OPERATIONS: Final = {
-    "automatic-balance": "set-auto-rebalance",
-    "one-node-a-machine": "consolidate-nodes",
-    "replica-change": "change-replicas",
-    "sign-out-broker-user": "close-user-connections",
-    "to-quorum": "convert-to-quorum",
-    "transfer-leaders": "transfer-leadership",
-    "transfer-leaders-many": "transfer-leadership-many",
-}
-"""Former names of operation types and their current names. Audit events are immutable and keep the former names."""
-
-
 class _Titled(Protocol):
     @property
     def title(self) -> str | Promise: ...
@@ -58,5 +46,5 @@ def register_operation_types(types: Mapping[str, _Titled]) -> None:
 
 def operation_title(name: str) -> str:
     """Return the title of an operation type, including one from another release."""
-    operation_type = _operation_types.get(RENAMED_OPERATIONS.get(name, name))
+    operation_type = _operation_types.get(name)
     return name.replace("-", " ").capitalize() if operation_type is None else str(operation_type.title)

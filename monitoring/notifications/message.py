@@ -130,15 +130,14 @@ def _entry(item: Payload) -> dict[str, Any]:
     if not alert:
         return {**entry, "fields": [(_("Time"), _format_time(item["at"]))], "notes": []}
     subject = alert["subject"]
-    has_changed = alert.get("fired_value") != alert.get("value")
+    has_changed = alert["fired_value"] != alert["value"]
     fields = [
         (_("Cluster"), alert["cluster"]["name"]),
         (_("Subject"), subject["name"] if subject["name"] else alert["cluster"]["name"]),
         (_("Rule"), alert["rule"]["name"]),
         (_("Severity"), Severity(alert["severity"]).label),
-        # Payloads written by an earlier release lack these two keys.
-        (_("Value when fired"), alert.get("fired_value_text") if has_changed else None),
-        (_("Since"), _format_time(alert.get("since") or alert["fired"] or alert["began"])),
+        (_("Value when fired"), alert["fired_value_text"] if has_changed else None),
+        (_("Since"), _format_time(alert["since"])),
         (_("Until"), _format_time(alert["resolved"])),
     ]
     notes = []

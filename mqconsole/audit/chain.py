@@ -23,7 +23,6 @@ from django.db.backends.sqlite3.base import DatabaseWrapper as SQLite
 from django.utils import timezone
 
 from brokers.models import Operation
-from brokers.utils.operation_labels import RENAMED_OPERATIONS
 from brokers.utils.trace_context import request_id
 from mqconsole.audit.context import Actor, current_actor
 from mqconsole.audit.models import Event, Head
@@ -200,8 +199,6 @@ def _verify_events(
             event_details = {
                 name: value for name, value in event.parsed_details.items() if name != REQUEST_ID_KEY
             }
-            if event_details.get("kind") in RENAMED_OPERATIONS:
-                event_details["kind"] = RENAMED_OPERATIONS[event_details["kind"]]
             states[event.operation] = event.kind, event_details
         previous, expected = event.digest, event.seq + 1
         verification.count += 1

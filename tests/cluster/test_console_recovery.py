@@ -53,10 +53,9 @@ def test_an_unencrypted_backup_does_not_contain_the_database(console: Services, 
     assert {path.name for path in tmp_path.glob("*/*")} == {"manifest.json", "definitions.json.zst"}
     with pytest.raises(AssertionError, match="Set MQ_BACKUP_KEY"):
         plain.manage("console_database", "backup")
-    assert plain.manage("console_database", "keep") == ""
 
 
-@pytest.mark.parametrize("command", [("backup", "create"), ("console_database", "keep")])
+@pytest.mark.parametrize("command", [("backup", "create"), ("console_database", "backup")])
 def test_one_command_recovers_the_console(
     console: Services, tmp_path: Path, command: tuple[str, str]
 ) -> None:

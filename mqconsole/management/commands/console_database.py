@@ -48,15 +48,12 @@ class Command(BaseCommand):
         )
         restore.add_argument("name", nargs="?", help="name of the backup (default: the newest)")
         subcommands.add("take-over", "move the console to this machine without restoring the database")
-        subcommands.add("keep", "deprecated alias of 'backup'")
 
     def handle(self, *args: Any, **options: Any) -> None:
         try:
             match options["action"]:
                 case "backup":
                     self._back_up()
-                case "keep":
-                    self._keep()
                 case "restore":
                     self._restore(options["name"])
                 case "take-over":
@@ -64,14 +61,6 @@ class Command(BaseCommand):
                     self.stdout.write("The next 'mqconsole run' starts the console on this machine.")
         except ClusterError as error:
             raise CommandError(str(error)) from error
-
-    def _keep(self) -> None:
-        self.stderr.write("'console_database keep' is deprecated. Use 'console_database backup'.")
-        # Earlier releases exited with status 0 when there was nothing to do, and cron jobs rely on that.
-        if reason := console_database.exclusion_reason():
-            self.stderr.write(reason)
-        else:
-            self._back_up()
 
     def _back_up(self) -> None:
         if reason := console_database.exclusion_reason():

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from django.apps import apps
-from django.db import connection
 from django.http import QueryDict
 from django.urls import get_resolver
 
-from brokers.models import Cluster, Operation
 from brokers.operations import OPERATION_TYPES
 from brokers.operations.parameters import parse_parameters
 from brokers.ui.operation_dialog import OperationView
 from brokers.ui.parameter_forms import inputs_of, read_form
-from mqconsole.audit import chain
 
 QUEUE = {"vhost": "/", "name": "orders"}
 
@@ -119,15 +113,3 @@ def test_inputs_are_derived_from_the_model() -> None:
     )
     assert (name.widget, name.is_required, name.attributes) == ("text", True, {"maxlength": 255})
     assert (keep.widget, size.widget, size.attributes) == ("checkbox", "number", {"min": 0})
-
-
-def test_renamed_operations_still_load_and_match_the_audit_log(row: Cluster) -> None:
-    operation = Operation.objects.create(
-        kind="automatic-balance", cluster=row, target="the cluster", params={"on": True}, state="done"
-    )
-    migration = import_module("brokers.migrations.0100_conventional_operation_names")
-    migration.rename(apps, SimpleNamespace(connection=connection))
-    operation.refresh_from_db()
-    assert OPERATION_TYPES[operation.kind].load(operation.params).enabled
-    verification = chain.verify()
-    assert (verification.count > 0, verification.problems) == (True, [])

@@ -76,7 +76,7 @@ def test_export_is_in_english_and_the_audit_chain_verifies(row: Cluster, viewer:
     assert chain.verify().is_intact
 
 
-def test_legacy_plain_text_is_shown_unchanged(row: Cluster, viewer: Client) -> None:
+def test_plain_text_is_shown_unchanged(row: Cluster, viewer: Client) -> None:
     old = run_failover(row, "en")
     with connection.cursor() as cursor:
         cursor.execute(

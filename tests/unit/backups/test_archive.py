@@ -14,13 +14,12 @@ import pytest
 import zstandard
 
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.interfaces.content import Definitions, definition_key
 from brokers.backups import parts
 from brokers.backups.errors import BackupError
 from brokers.backups.keys import Keys
 from brokers.backups.manifest import DEFINITIONS_FILE, FORMAT_VERSION, MANIFEST_FILE, Manifest, SavedQueue
 from brokers.backups.parts import MessageDigest
-from brokers.backups.reader import BackupReader, regroup_blocks, upgrade_definitions
+from brokers.backups.reader import BackupReader, regroup_blocks
 from brokers.backups.store import Store
 
 NAME = "local-20260101-000000-abcd"
@@ -239,40 +238,3 @@ def test_short_key_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQ_BACKUP_KEY", "short")
     with pytest.raises(BackupError, match="openssl rand"):
         Keys.load()
-
-
-def test_legacy_definitions_are_upgraded_to_current_format() -> None:
-    """The upgrade lets a restore recognize existing definitions and leave them unchanged."""
-    rules = {"pattern": "^o", "priority": 0, "definition": {"max-length": 9}}
-    bound = {"vhost": "/", "name": "bound", **rules, "apply_to": "all"}
-    binding = {"vhost": "/", "source": "news", "destination": "orders", "routing_key": "#", "arguments": {}}
-    older: Definitions = {
-        "vhosts": [{"name": "/"}],
-        "vhost_limits": [{"vhost": "/", "limits": {"max-queues": 5}}],
-        "users": [
-            {"name": "ann", "password_hash": "scrypt$2$8$1$c2FsdA==$a2V5"},
-            {"name": "bo", "password_hash": ""},
-        ],
-        "policies": [bound],
-        "operator_policies": [bound],
-        "bindings": [{**binding, "kind": "queue"}],
-    }
-    upgraded = upgrade_definitions(older)
-    assert upgraded["users"][0] == {
-        "name": "ann",
-        "password_hash": "2$8$1$c2FsdA==$a2V5",
-        "hashing_algorithm": "scrypt",
-    }
-    assert upgraded["parameters"] == [
-        {"vhost": "/", "component": "vhost-limits", "name": "limits", "value": {"max-queues": 5}},
-        {
-            "vhost": "/",
-            "component": "operator_policy",
-            "name": "bound",
-            "value": {**rules, "apply-to": "all"},
-        },
-    ]
-    assert upgraded["policies"] == [{"vhost": "/", "name": "bound", **rules, "apply-to": "all"}]
-    present = {**binding, "destination_type": "queue"}
-    assert definition_key("bindings", upgraded["bindings"][0]) == definition_key("bindings", present)
-    assert upgrade_definitions(upgraded) == upgraded
