@@ -235,7 +235,7 @@ class Operation(models.Model):
             models.UniqueConstraint(
                 fields=("cluster", "kind", "target"),
                 condition=Q(state__in=("confirmed", "running", "paused")),
-                name="one_open_operation_a_target",
+                name="one_open_operation_per_target",
             ),
             models.UniqueConstraint(
                 fields=("created_by", "request"),
@@ -270,8 +270,7 @@ class Operation(models.Model):
     @property
     def outcome(self) -> str:
         """The state, or a more specific one if redriven messages were dead-lettered again."""
-        # "came_back" and "elsewhere" count the messages that reached the same or another dead-letter queue.
-        died_again = self.result.get("came_back") or self.result.get("elsewhere")
+        died_again = self.result.get("dead_lettered_again") or self.result.get("dead_lettered_elsewhere")
         return "died-again" if self.state == self.State.DONE and died_again else self.state
 
     @property
@@ -342,7 +341,7 @@ class BackupSchedule(models.Model):
     created = models.DateTimeField(default=timezone.now)
 
     class Meta:
-        constraints = (models.UniqueConstraint(fields=("cluster",), name="one_backup_schedule_a_cluster"),)
+        constraints = (models.UniqueConstraint(fields=("cluster",), name="one_backup_schedule_per_cluster"),)
 
     def __str__(self) -> str:
         return f"backup of {self.cluster} every {self.every} minutes"
@@ -427,7 +426,7 @@ class BackupQueue(models.Model):
 
     class Meta:
         ordering = ("number",)
-        constraints = (models.UniqueConstraint(fields=("backup", "number"), name="one_queue_a_number"),)
+        constraints = (models.UniqueConstraint(fields=("backup", "number"), name="one_queue_per_number"),)
 
     def __str__(self) -> str:
         return f"{self.name} in {self.vhost}{', delayed' if self.delayed else ''}"
@@ -474,7 +473,7 @@ class Archive(models.Model):
         ordering = ("-created", "-pk")
         constraints = (
             models.UniqueConstraint(
-                fields=("cluster",), condition=Q(enabled=True), name="one_enabled_archive_a_cluster"
+                fields=("cluster",), condition=Q(enabled=True), name="one_enabled_archive_per_cluster"
             ),
         )
 
@@ -508,7 +507,9 @@ class DeletedQueue(models.Model):
     class Meta:
         ordering = ("-deleted", "-pk")
         constraints = (
-            models.UniqueConstraint(fields=("archive", "group", "last_archived"), name="one_row_a_deletion"),
+            models.UniqueConstraint(
+                fields=("archive", "group", "last_archived"), name="one_row_per_deletion"
+            ),
         )
 
     def __str__(self) -> str:
@@ -630,7 +631,7 @@ class SavedView(models.Model):
         ordering = ("name",)
         default_permissions = ()
         constraints = (
-            models.UniqueConstraint(fields=("owner", "page", "name"), name="one_saved_view_a_name"),
+            models.UniqueConstraint(fields=("owner", "page", "name"), name="one_saved_view_per_name"),
         )
 
     def __str__(self) -> str:

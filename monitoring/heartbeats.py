@@ -1,6 +1,6 @@
 """Heartbeats of the console's services, stored in the database.
 
-Rules with the subject kind "console" evaluate their age (the metric ``silent``).
+Rules with the subject kind "console" evaluate their age (the metric ``heartbeat_age``).
 """
 
 from __future__ import annotations

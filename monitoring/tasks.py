@@ -27,13 +27,13 @@ MAX_SLEEP_S: Final = 10.0
 
 
 @shared_task(name=schedule.EVALUATION_TASK, time_limit=60)
-def evaluate_rules(left: float | None = None) -> None:
+def evaluate_rules(remaining_s: float | None = None) -> None:
     """Evaluate all rules, and again within the check period if a pending alert becomes due.
 
-    ``left`` is the number of seconds remaining in the period, for a follow-up task.
+    ``remaining_s`` is the number of seconds remaining in the period, for a follow-up task.
     """
     started = time.monotonic()
-    budget_s = 0.9 * schedule.check_period_s() if left is None else left
+    budget_s = 0.9 * schedule.check_period_s() if remaining_s is None else remaining_s
     while True:
         due_in_s = evaluation.run(heartbeats.CHECKS).next_due_s
         elapsed_s = time.monotonic() - started
@@ -48,7 +48,10 @@ def evaluate_rules(left: float | None = None) -> None:
 def _schedule_follow_up(due_in_s: float, remaining_s: float) -> None:
     try:
         evaluate_rules.apply_async(
-            kwargs={"left": remaining_s - due_in_s}, countdown=due_in_s, expires=remaining_s, retry=False
+            kwargs={"remaining_s": remaining_s - due_in_s},
+            countdown=due_in_s,
+            expires=remaining_s,
+            retry=False,
         )
     except (OperationalError, OSError) as error:
         logger.warning(

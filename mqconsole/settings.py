@@ -210,7 +210,7 @@ CACHES: dict[str, dict[str, Any]] = {
 
 # --- Authentication ---
 
-AUTH_USER_MODEL = "people.User"
+AUTH_USER_MODEL = "accounts.User"
 AUTHENTICATION_BACKENDS = ["mqconsole.accounts.backends.RolesBackend"]
 MQ_BROKER_SIGN_IN = environment.get_bool("MQ_BROKER_SIGN_IN")
 LOGIN_URL = "login"

@@ -30,10 +30,10 @@ urlpatterns = [
     path(f"{_USER}/limits/", SetUserLimitsView.as_view(), name="user-limits-set"),
     path(f"{_USER}/delete/", DeleteBrokerUserView.as_view(), name="broker-user-delete"),
     path(f"{_USER}/permission/", SetPermissionView.as_view(), name="permission-set"),
-    path(f"{_USER}/permission/<name:vhost>/take/", ClearPermissionView.as_view(), name="permission-clear"),
+    path(f"{_USER}/permission/<name:vhost>/clear/", ClearPermissionView.as_view(), name="permission-clear"),
     path(f"{_USER}/topics/", SetTopicPermissionView.as_view(), name="topic-permission-set"),
     path(
-        f"{_USER}/topics/<name:vhost>/<name:exchange>/lift/",
+        f"{_USER}/topics/<name:vhost>/<name:exchange>/clear/",
         ClearTopicPermissionView.as_view(),
         name="topic-permission-clear",
     ),

@@ -28,7 +28,7 @@ from brokers.operations.base import Plan
 from brokers.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
 from brokers.utils.naming import NameConverter
 
-MANAGE: Final = "people.change_user"
+MANAGE: Final = "accounts.change_user"
 PER_PAGE: Final = 50
 MAX_SELECTED_USERS: Final = 200
 """The max number of users in one bulk action."""
@@ -135,7 +135,7 @@ class BrokerUserAdmin(admin.ModelAdmin):
         rows, cluster_errors = fetch_all_users()
         if request.method != "POST":
             return self._list(request, rows, cluster_errors)
-        selected = selected_rows(rows, request.POST.getlist("chosen"))
+        selected = selected_rows(rows, request.POST.getlist("selected"))
         action = ACTIONS.get(request.POST.get("action", ""))
         if action is None or not selected:
             messages.warning(request, _("Select users and an action. Nothing was changed."))
@@ -187,11 +187,11 @@ class BrokerUserAdmin(admin.ModelAdmin):
                 request, _("Enter a reason. It is recorded with the operation. Nothing was changed.")
             )
             return self._confirm(request, action, selected)
-        passwords, seen = [], set(request.POST.getlist("seen"))
+        passwords, fingerprints = [], set(request.POST.getlist("fingerprint"))
         for row in selected:
             plan = plan_action(action, row)
             error_message = plan.refusal
-            if not error_message and f"{row.key} {plan_fingerprint(plan)}" not in seen:
+            if not error_message and f"{row.key} {plan_fingerprint(plan)}" not in fingerprints:
                 error_message = _("This user has changed since the plan was shown, and was skipped.")
             if error_message:
                 messages.warning(request, f"{row.user.name}: {error_message}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Collection, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 _SECRET_KEY_PATH: Final = "console/secret-key.zst"  # noqa: S105  a file name
 _SESSIONS_TABLE: Final = "django_session"
-_INVALIDATE_PASSWORD_LINKS: Final = "UPDATE main.people_user SET session_salt = lower(hex(randomblob(8)))"  # noqa: S105
+_INVALIDATE_PASSWORD_LINKS: Final = "UPDATE main.accounts_user SET session_salt = lower(hex(randomblob(8)))"  # noqa: S105
 
 
 def exclusion_reason() -> str:
@@ -102,8 +102,13 @@ def extract(store: Store, keys: Keys, manifest: Manifest, target: Path) -> str |
     return None if saved.secret_key is None else read(saved.secret_key).decode()
 
 
-def write_copy(source: Path, target: Path, skipped_tables: Collection[str]) -> None:
-    """Copy a consistent snapshot of the database, without anything that would let its reader sign in."""
+def write_copy(
+    source: Path, target: Path, skipped_tables: Collection[str], rename: Callable[[str], str] = str
+) -> None:
+    """Copy a consistent snapshot of the database, without anything that would let its reader sign in.
+
+    ``rename`` is applied to the statements of the schema and to the names of the tables.
+    """
     with closing(sqlite3.connect(target, isolation_level=None)) as database:
         database.execute("PRAGMA main.secure_delete = ON")  # Replaced values would remain in free pages.
         database.execute("PRAGMA main.synchronous = OFF")  # The copy is temporary.
@@ -114,8 +119,8 @@ def write_copy(source: Path, target: Path, skipped_tables: Collection[str]) -> N
             "ORDER BY type != 'table'"
         ).fetchall()
         for kind, name, statement in schema:
-            database.execute(statement)
+            database.execute(rename(statement))
             if kind == "table" and name not in (*skipped_tables, _SESSIONS_TABLE):
-                database.execute(f'INSERT INTO main."{name}" SELECT * FROM live."{name}"')  # noqa: S608  Django's names
+                database.execute(f'INSERT INTO main."{rename(name)}" SELECT * FROM live."{name}"')  # noqa: S608  Django's names
         database.execute(_INVALIDATE_PASSWORD_LINKS)
         database.execute("COMMIT")

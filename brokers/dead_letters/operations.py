@@ -107,7 +107,7 @@ class SelectionParameters(QueueParameters):
     watch: Internal[int | None] = Field(
         default=None, description="Position from which messages that are dead-lettered again are counted."
     )
-    spared: Internal[int] = Field(
+    excluded: Internal[int] = Field(
         default=0,
         description="Number of matching messages that stay in the queue because of the oldest limit.",
     )
@@ -315,7 +315,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
                 )
             counts.add(batch)
             counts.originals += batch.originals
-            counts.came_back += batch.came_back
+            counts.dead_lettered_again += batch.dead_lettered_again
             counts.watched = max(counts.watched, batch.watched_position)
             other_queues.add(batch.reachable_queues)
             cursor = {**counts.as_json(), **other_queues.as_json(), **destinations.as_json()}
@@ -327,7 +327,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
             if is_ramping_up and batch.count:
                 time.sleep(POLL_INTERVAL_S)
             other_queues.poll()
-            returned = counts.came_back + other_queues.count
+            returned = counts.dead_lettered_again + other_queues.count
             if limit is not None and returned > limit:
                 raise TooManyDeadLetteredAgain(
                     _(
@@ -343,13 +343,13 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
                 time.sleep(POLL_INTERVAL_S)
                 other_queues.poll()
                 returned = other_queues.count_returned(queue[1], counts.watched)
-                if counts.came_back + returned + other_queues.count >= counts.done:
+                if counts.dead_lettered_again + returned + other_queues.count >= counts.done:
                     break
-            counts.came_back += returned
+            counts.dead_lettered_again += returned
         result = self.partial_result({**counts.as_json(), **other_queues.as_json(), "all": params.count})
         result |= destinations.as_json()
         return result | {
-            "died": _find_death_cause(
+            "death_cause": _find_death_cause(
                 dead_letters, queue[0], dead_lettered_again_in(params.name, result), params.run
             )
         }
@@ -357,28 +357,39 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """Return the result of the redrive so far. Its keys are stored with the operation.
 
-        ``done`` counts redriven messages, and ``kept`` the messages left in the queue, by reason. ``came_back``
-        counts messages that were dead-lettered to this queue again, and ``elsewhere`` to other queues, by name.
-        ``not_watched`` counts unchecked dead-letter queues. ``originals`` holds messages as before their edit.
+        ``done`` counts redriven messages, and ``kept`` the messages left in the queue, by reason.
+        ``dead_lettered_again`` counts those that came back to this queue, and ``dead_lettered_elsewhere`` those
+        that reached other dead-letter queues, by name.
         """
-        counts = {name: cursor[name] for name in ("done", "kept", "came_back", "originals") if name in cursor}
-        elsewhere = {name: count for name, (_, count) in cursor.get("elsewhere", {}).items() if count}
+        counts = {
+            name: cursor[name]
+            for name in ("done", "kept", "dead_lettered_again", "originals")
+            if name in cursor
+        }
+        elsewhere = {
+            name: count for name, (_, count) in cursor.get("dead_lettered_elsewhere", {}).items() if count
+        }
         not_watched = cursor.get("not_watched", 0)
-        return {**counts, "elsewhere": elsewhere, "not_watched": not_watched, **_uncertainty(cursor)}
+        return {
+            **counts,
+            "dead_lettered_elsewhere": elsewhere,
+            "not_watched": not_watched,
+            **_uncertainty(cursor),
+        }
 
     def summary(self, result: Mapping[str, Any]) -> str:
         done = result.get("done", 0)
         text = ngettext("Redrove %(count)s message", "Redrove %(count)s messages", done) % {
             "count": f"{done:,}"
         }
-        elsewhere = result.get("elsewhere") or {}
-        if returned := result.get("came_back", 0) + sum(elsewhere.values()):
+        elsewhere = result.get("dead_lettered_elsewhere") or {}
+        if returned := result.get("dead_lettered_again", 0) + sum(elsewhere.values()):
             text += ngettext(
                 ", but %(count)s was dead-lettered again",
                 ", but %(count)s were dead-lettered again",
                 returned,
             ) % {"count": f"{returned:,}"}
-            if died := result.get("died"):
+            if died := result.get("death_cause"):
                 text += _(" (%(reason)s in %(queue)s)") % died
             if elsewhere:
                 queue_template = _("%(count)s to %(name)s")
@@ -419,8 +430,8 @@ def _reporting_duplicates(in_doubt: int) -> Iterator[None]:
 
 def dead_lettered_again_in(name: str, result: Mapping[str, Any]) -> list[str]:
     """Return the queues to which redriven messages were dead-lettered again."""
-    own = [name] if result.get("came_back") else []
-    return own + list(result.get("elsewhere") or ())
+    own = [name] if result.get("dead_lettered_again") else []
+    return own + list(result.get("dead_lettered_elsewhere") or ())
 
 
 def search_query_for_run(run: str) -> str:
@@ -452,7 +463,8 @@ class OtherDeadLetterQueues:
         # Allow for node clocks that are behind the local clock.
         self._since: float = cursor.get("since", time.time() - 60.0)
         self._queues: dict[str, tuple[int, int]] = {
-            name: (watched, count) for name, (watched, count) in cursor.get("elsewhere", {}).items()
+            name: (watched, count)
+            for name, (watched, count) in cursor.get("dead_lettered_elsewhere", {}).items()
         }
         self._not_watched: set[str] = set()
 
@@ -490,8 +502,12 @@ class OtherDeadLetterQueues:
             return 0
 
     def as_json(self) -> dict[str, Any]:
-        """Return the state to save with the redrive's progress. ``elsewhere`` maps queues to (position, count)."""
-        return {"since": self._since, "elsewhere": self._queues, "not_watched": len(self._not_watched)}
+        """Return the state to save with the redrive's progress, which has a (position, count) for each queue."""
+        return {
+            "since": self._since,
+            "dead_lettered_elsewhere": self._queues,
+            "not_watched": len(self._not_watched),
+        }
 
 
 class RedriveCounts:
@@ -501,12 +517,12 @@ class RedriveCounts:
         self.at: int | None = cursor.get("at", 0)
         self.done: int = cursor.get("done", 0)
         self.kept = Counter(cursor.get("kept", {}))
-        self.came_back: int = cursor.get("came_back", 0)
+        self.dead_lettered_again: int = cursor.get("dead_lettered_again", 0)
         self.watched: int = cursor.get("watched", watched)
         self.originals: list[Mapping[str, Any]] = list(cursor.get("originals", ()))
         self.was_interrupted: bool = cursor.get("lost", False)
         """True if a worker stopped mid-batch. If the broker node also failed, that batch is not counted."""
-        self.in_doubt: int = cursor.get("doubtful", 0)
+        self.in_doubt: int = cursor.get("in_doubt", 0)
         """Number of the next messages that an interrupted worker may already have republished.
 
         In an unordered queue, any remaining message may be one of them.
@@ -545,11 +561,11 @@ class RedriveCounts:
             "at": self.at,
             "done": self.done,
             "kept": dict(self.kept),
-            "came_back": self.came_back,
+            "dead_lettered_again": self.dead_lettered_again,
             "watched": self.watched,
             "originals": self.originals,
             "lost": self.was_interrupted,
-            "doubtful": self.in_doubt,
+            "in_doubt": self.in_doubt,
             "may_have_lost_acks": self.may_have_lost_acks,
         }
 
@@ -598,8 +614,8 @@ def resolve_selection(params: AnySelection, dead_letters: DeadLetters) -> tuple[
         # Limit by position, because a run that resumes after a lost response cannot count its progress.
         until = dead_letters.end_of_oldest(queue, message_selection(resolved), oldest)
         # Where positions have no order, the selection still matches the newer messages, which must stay.
-        spared = resolved.count - oldest if until == resolved.until else 0
-        resolved = resolved.replace(count=oldest, until=until, spared=spared)
+        excluded = resolved.count - oldest if until == resolved.until else 0
+        resolved = resolved.replace(count=oldest, until=until, excluded=excluded)
     if isinstance(params, RedriveParameters) and params.edit and len(params.positions or ()) != 1:
         unavailable_reason = unavailable_reason or _("Only a single message can be edited.")
     no_match = join_texts(
@@ -635,23 +651,23 @@ def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
 
 
 def _uncertainty(cursor: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the number of selected messages that were never found (``unseen``), and whether acks may be lost."""
+    """Return the number of selected messages that were never found, and whether acks may be lost."""
     handled = cursor.get("done", 0) + sum(cursor.get("kept", {}).values())
     return {
-        "unseen": max(0, cursor.get("all", 0) - handled),
+        "not_found": max(0, cursor.get("all", 0) - handled),
         "may_have_lost_acks": cursor.get("may_have_lost_acks", False),
     }
 
 
 def describe_unseen(result: Mapping[str, Any]) -> str:
     """Return a sentence, with a leading space, about selected messages that were not found, or ``""``."""
-    if not result.get("unseen"):
+    if not result.get("not_found"):
         return ""
     text = _(
         "Not found in the queue: %s. They were consumed, expired, or handled by an interrupted attempt that could "
         "not record it."
     )
-    return " " + text % plurals.messages(result["unseen"])
+    return " " + text % plurals.messages(result["not_found"])
 
 
 def _kept_problems(params: SelectionParameters, result: Mapping[str, Any]) -> Iterator[str]:
@@ -671,7 +687,7 @@ def _count_leftovers(cluster: Cluster, params: SelectionParameters, result: Mapp
         remaining = cluster.dead_letters().remaining(queue, params.run, message_selection(params), removed)
     except NotFound:  # the queue was deleted after the run
         return 0
-    return int(max(0, remaining - sum(result["kept"].values()) - params.spared))
+    return int(max(0, remaining - sum(result["kept"].values()) - params.excluded))
 
 
 def _inspect(

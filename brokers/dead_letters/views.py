@@ -204,7 +204,7 @@ class DeadLetterMessagesView(QueueView):
         selection = MessageSelector(
             END_POSITION, groups=(group,) if group else (), search=parse_search(request.GET)
         )
-        limit = PREVIEW_MESSAGE_COUNT if "few" in request.GET else MESSAGES_PER_PAGE
+        limit = PREVIEW_MESSAGE_COUNT if "preview" in request.GET else MESSAGES_PER_PAGE
         page = (
             self.cluster.adapter()
             .dead_letters()

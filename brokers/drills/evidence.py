@@ -70,15 +70,15 @@ class Objective:
     def verdict(self, result: Mapping[str, Any]) -> dict[str, Any]:
         """Compare the measurements of a finished drill with the limits. The result is stored as JSON.
 
-        It has ``met`` and a list of ``checks``, each with ``what`` (the label), ``limit``, ``found`` (the
+        It has ``met`` and a list of ``checks``, each with ``label``, ``limit``, ``measured`` (the
         measured value) and ``met``.
         """
         checks = [
             _check(_("Lost probes"), self.lost, result["lost"], f"{result['lost']:,}", f"{self.lost:,}"),
             {
-                "what": _("Recovered automatically"),
+                "label": _("Recovered automatically"),
                 "limit": _("every node"),
-                "found": result.get("stopped") or _("yes"),
+                "measured": result.get("stopped") or _("yes"),
                 "met": not result.get("stopped"),
             },
         ]
@@ -126,7 +126,7 @@ def _check(
     label: str, limit: float, measured: float | None, measured_text: str, limit_text: str
 ) -> dict[str, Any]:
     met = measured is not None and measured <= limit
-    return {"what": label, "limit": _("at most %s") % limit_text, "found": measured_text, "met": met}
+    return {"label": label, "limit": _("at most %s") % limit_text, "measured": measured_text, "met": met}
 
 
 FORMAT_VERSION: Final = 1
@@ -155,10 +155,10 @@ def drill_evidence(drill: Operation) -> dict[str, Any]:
         "target": drill.target,
         "fault": params.fault,
         "nodes": params.nodes,
-        "asked_by": None if drill.created_by is None else drill.created_by.get_username(),
+        "created_by": None if drill.created_by is None else drill.created_by.get_username(),
         "reason": drill.reason,
         "confirmed": _iso(drill.created),
-        "began": _iso(drill.started),
+        "started": _iso(drill.started),
         "ended": _iso(drill.finished),
         "seconds": drill.seconds,
         "state": drill.state,
@@ -183,8 +183,8 @@ def evidence_document(cluster: Cluster, drills: Iterable[Operation]) -> tuple[st
             "probe_every_seconds": PROBE_INTERVAL_S,
             "probes_before_fault_seconds": stages.BASELINE_DURATION_S,
             "pause_seconds": PAUSE_DURATION_S,
-            "serves_again_within_seconds": stages.RECOVERY_TIMEOUT_S,
-            "caught_up_within_seconds": stages.CATCH_UP_TIMEOUT_S,
+            "recovery_timeout_seconds": stages.RECOVERY_TIMEOUT_S,
+            "catch_up_timeout_seconds": stages.CATCH_UP_TIMEOUT_S,
         },
         "drills": [drill_evidence(drill) for drill in drills],
     }

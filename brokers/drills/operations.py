@@ -171,18 +171,17 @@ class Drill(BackgroundOperation[DrillParameters]):
 def aggregate_metrics(completed: list[dict[str, Any]]) -> dict[str, Any]:
     """Combine the measurements of all tested nodes: sum the message counts and take the worst times.
 
-    ``elsewhere_ms`` is the worst downtime of queues led by other nodes, or None if none were probed. In the
-    stored result of a probe queue, ``touched`` means that the faulted node led it, and ``trouble`` is its last
-    connection error.
+    ``other_nodes_ms`` is the worst downtime of queues led by other nodes, or None if none were probed. In the
+    stored result of a probe queue, ``is_affected`` means that the faulted node led it.
     """
     probes = [probe for stage in completed for probe in stage["probes"]]
-    unaffected_ms = [probe["unavailable_ms"] for probe in probes if not probe["touched"]]
+    unaffected_ms = [probe["unavailable_ms"] for probe in probes if not probe["is_affected"]]
     catch_up_times = [stage["catch_up_s"] for stage in completed]
     return {
         **{name: sum(probe[name] for probe in probes) for name in SUMMED_METRICS},
         "unavailable_ms": max((probe["unavailable_ms"] for probe in probes), default=0.0),
         "delivery_gap_ms": max((probe["delivery_gap_ms"] for probe in probes), default=0.0),
-        "elsewhere_ms": max(unaffected_ms, default=None),
+        "other_nodes_ms": max(unaffected_ms, default=None),
         "catch_up_s": None if None in catch_up_times else max(catch_up_times, default=None),
         "stages": completed,
     }

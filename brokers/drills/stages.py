@@ -360,7 +360,7 @@ class _Stage:
         self._paused = False
 
     def execute(self) -> StageSteps[dict[str, Any]]:
-        began = time.time()
+        started = time.time()
         yield self._progress(0, _("declaring probe queues"))
         for probes in self._probes.values():
             probes.declare(PROBE_QUEUE_EXPIRY_S, self._replicas if self._replicas > 3 else None)
@@ -413,17 +413,17 @@ class _Stage:
         return {
             "node": self._faulted_node.name,
             "fault": self._fault.kind,
-            "began": began,
+            "started": started,
             "ended": time.time(),
             "recovered": not problem,
             "problem": problem,
             "catch_up_s": caught_up,
             "probes": [
                 {
-                    "led_by": leader,
-                    "touched": leader == self._faulted_node.name,
+                    "leader": leader,
+                    "is_affected": leader == self._faulted_node.name,
                     **asdict(probes.results(injected_at)),
-                    "trouble": probes.last_error,
+                    "last_error": probes.last_error,
                 }
                 for leader, probes in self._probes.items()
             ],

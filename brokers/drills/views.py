@@ -36,7 +36,7 @@ from brokers.utils.operation_labels import format_target
 MAX_DRILLS_LISTED: Final = 50
 MAX_DRILLS_IN_TRENDS: Final = 300
 MAX_DRILLS_EXPORTED: Final = 1000
-RESULT_METRICS: Final = ("unavailable_ms", "elsewhere_ms", "confirmed", "lost", "duplicated", "catch_up_s")
+RESULT_METRICS: Final = ("unavailable_ms", "other_nodes_ms", "confirmed", "lost", "duplicated", "catch_up_s")
 
 
 class DrillsPage(Page):
@@ -47,7 +47,7 @@ class DrillsPage(Page):
     permission = "brokers.view_operation"
     section = "drills"
     csv_columns = (
-        *("created", "target", "fault", "node", "state", "who", "reason", "objective"),
+        *("created", "target", "fault", "node", "state", "user", "reason", "objective"),
         *RESULT_METRICS,
     )
     partials = ("drills/_drills.html",)
@@ -59,7 +59,7 @@ class DrillsPage(Page):
             yield SimpleNamespace(
                 **common_fields,
                 **{name: drill.params.get(name) or "" for name in ("fault", "node")},
-                who="" if drill.created_by is None else drill.created_by.get_username(),
+                user="" if drill.created_by is None else drill.created_by.get_username(),
                 objective=drill_verdict(drill),
                 **{name: drill.result.get(name) for name in RESULT_METRICS},
             )

@@ -18,7 +18,7 @@ from brokers.ui.base import view_for_page
 urlpatterns = [
     path("queues/<name:vhost>/<name:name>/messages/", MessagesView.as_view(), name="queue-messages"),
     path(
-        "queues/<name:vhost>/<name:name>/messages/taken/",
+        "queues/<name:vhost>/<name:name>/messages/get/",
         GetAndRequeueView.as_view(),
         name="queue-fetch-messages",
     ),
@@ -47,9 +47,13 @@ urlpatterns = [
         RetainedMessageView.as_view(),
         name="retained-message",
     ),
-    path("queues/<name:vhost>/<name:name>/history/keep/", EnableHistoryView.as_view(), name="history-enable"),
     path(
-        "queues/<name:vhost>/<name:name>/history/end/", DisableHistoryView.as_view(), name="history-disable"
+        "queues/<name:vhost>/<name:name>/history/enable/", EnableHistoryView.as_view(), name="history-enable"
+    ),
+    path(
+        "queues/<name:vhost>/<name:name>/history/disable/",
+        DisableHistoryView.as_view(),
+        name="history-disable",
     ),
     path("queues/<name:vhost>/<name:name>/replay/", ReplayView.as_view(), name="replay"),
 ]

@@ -62,7 +62,7 @@ class MoveParameters(InspectedParameters, VHostParameters):
     move: Internal[str] = Field(
         default="", description="ID in the names of the temporary shovels, exchanges and user."
     )
-    inward: Internal[bool] = Field(
+    runs_in_destination: Internal[bool] = Field(
         default=False, description="True if the shovels run in the destination cluster."
     )
     names: Internal[list[str]] = Field(
@@ -80,7 +80,7 @@ class ShovelLink:
     """Connects virtual hosts in two clusters for shovels.
 
     The shovels run in one cluster and authenticate to the other as a temporary user. The names of all
-    temporary resources contain ``params.move``. ``params.inward`` is true if the shovels run in the
+    temporary resources contain ``params.move``. ``params.runs_in_destination`` is true if the shovels run in the
     destination.
     """
 
@@ -89,11 +89,11 @@ class ShovelLink:
         self.source, self.target = source, target_row.adapter()
         self.source_vhost, self.target_vhost = params.vhost, params.to_vhost
         self.name = MOVE_PREFIX + params.move
-        self.inward: bool = params.inward
+        self.runs_in_destination: bool = params.runs_in_destination
         self.shovel_cluster, self._remote_cluster = (
-            (self.target, source) if self.inward else (source, self.target)
+            (self.target, source) if self.runs_in_destination else (source, self.target)
         )
-        self.shovel_vhost = self.target_vhost if self.inward else self.source_vhost
+        self.shovel_vhost = self.target_vhost if self.runs_in_destination else self.source_vhost
         self._read_pattern = (
             f"^{re.escape(params.name)}$" if isinstance(params, MoveQueueParameters) else ".*"
         )
@@ -114,9 +114,9 @@ class ShovelLink:
         """Create the shovels' temporary user in the remote cluster."""
         administration = self._remote_cluster.administration()
         # Only an impersonator may republish messages that carry another user's ``user_id``.
-        tags = () if self.inward else ("impersonator",)
+        tags = () if self.runs_in_destination else ("impersonator",)
         administration.set_user(self.name, password=self._password, tags=tags)
-        if self.inward:
+        if self.runs_in_destination:
             permission = Permission(self.name, self.source_vhost, "^$", "^$", self._read_pattern)
         else:
             permission = Permission(self.name, self.target_vhost, "^$", f"^{self.name}", "^$")
@@ -124,7 +124,7 @@ class ShovelLink:
 
     def uris(self) -> tuple[str, ...]:
         """Return the shovels' URIs for the remote cluster, including the password."""
-        vhost = quote(self.source_vhost if self.inward else self.target_vhost, safe="")
+        vhost = quote(self.source_vhost if self.runs_in_destination else self.target_vhost, safe="")
         return tuple(
             address.replace("://", f"://{self.name}:{self._password}@", 1) + f"/{vhost}"
             for address in self.addresses()
@@ -219,7 +219,7 @@ class QueueShovel:
         topology.declare_exchange(Exchange(link.target_vhost, self.name, "fanout", auto_delete=True))
         topology.bind(Binding(link.target_vhost, self.name, "queue", self.queue))
         uris = link.uris()
-        source, target = (uris, ()) if link.inward else ((), uris)
+        source, target = (uris, ()) if link.runs_in_destination else ((), uris)
         route = ShovelRoute(self.queue, self.name, source, target, max_messages=max_messages)
         # Each broken connection counts as a delivery of every message in flight.
         if delivery_limit is not None:
@@ -254,11 +254,11 @@ class MoveProgress:
     """
 
     def __init__(self, cursor: Mapping[str, Any]) -> None:
-        self._max_backlog: int = cursor.get("most", 0)
-        """The largest backlog so far. The stored cursor calls it ``most``."""
+        self._max_backlog: int = cursor.get("max_backlog", 0)
+        """The largest backlog so far."""
         self._activity: int | None = cursor.get("activity")
         self._quiet_since: float | None = cursor.get("quiet_since")
-        self.is_finished: bool = cursor.get("over", False)
+        self.is_finished: bool = cursor.get("is_finished", False)
         self.should_stop_shovels = False
         self._remaining, self._is_used = 0, False
 
@@ -287,10 +287,10 @@ class MoveProgress:
             note.append(_("the source is still in use"))
         state = {
             "left": self._remaining,
-            "most": self._max_backlog,
+            "max_backlog": self._max_backlog,
             "activity": self._activity,
             "quiet_since": self._quiet_since,
-            "over": self.is_finished,
+            "is_finished": self.is_finished,
         }
         return Step(
             {**cursor, **state},

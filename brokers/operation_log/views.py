@@ -37,20 +37,20 @@ SYSTEM_USER_FILTER: Final = "-"
 
 
 def parse_operation_filters(query: QueryDict) -> dict[str, str]:
-    """Return the valid ``who``, ``kind``, ``state``, ``q``, ``since`` and ``until`` (dates) filters."""
+    """Return the valid ``user``, ``kind``, ``state``, ``q``, ``since`` and ``until`` (dates) filters."""
     return parse_filters(
-        query, "who", "q", days=DATE_FILTERS, kind=OPERATION_TYPES, state=Operation.State.values
+        query, "user", "q", days=DATE_FILTERS, kind=OPERATION_TYPES, state=Operation.State.values
     )
 
 
 def filter_operations(cluster: Cluster, filters: Mapping[str, str]) -> QuerySet[Operation]:
     """Return the operations that match ``filters``, newest first."""
     operations = visible_operations(cluster).select_related("created_by")
-    if who := filters.get("who"):
+    if user := filters.get("user"):
         operations = (
             operations.filter(created_by=None)
-            if who == SYSTEM_USER_FILTER
-            else operations.filter(created_by__username=who)
+            if user == SYSTEM_USER_FILTER
+            else operations.filter(created_by__username=user)
         )
     operations = operations.filter(**{name: filters[name] for name in ("kind", "state") if name in filters})
     operations = operations.filter(search_filter(filters.get("q", ""), "target", "reason", "error", "step"))
@@ -145,7 +145,7 @@ class OperationPage(Page):
 
 
 EXPORT_COLUMNS: Final = (
-    "id", "created", "started", "finished", "kind", "target", "state", "who", "reason", "step", "error", "plan",
+    "id", "created", "started", "finished", "kind", "target", "state", "user", "reason", "step", "error", "plan",
 )  # fmt: skip
 
 
@@ -170,8 +170,8 @@ class OperationsExportView(ClusterView):
 def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:
     for row in operations.iterator(chunk_size=1000):
         yield {
-            **{name: getattr(row, name) or "" for name in EXPORT_COLUMNS if name != "who"},
-            "who": row.created_by.get_username() if row.created_by else "",
+            **{name: getattr(row, name) or "" for name in EXPORT_COLUMNS if name != "user"},
+            "user": row.created_by.get_username() if row.created_by else "",
             "plan": " ".join([*row.plan.get("lines", ()), *row.plan.get("warnings", ())]),
         }
 
@@ -216,7 +216,7 @@ class OperationControlView(ClusterView):
         ):
             return self._show(request, _("This operation has finished and can no longer be controlled."), 409)
         try:
-            match request.POST.get("act"):
+            match request.POST.get("command"):
                 case "pause":
                     worker.pause(operation)
                 case "resume":

@@ -18,7 +18,7 @@ from brokers.topology.views.shovels import LinksPage
 from brokers.topology.views.traffic import DefaultExchangePage
 from brokers.ui.base import view_for_page
 
-_DELAYED = "topology/exchanges/of/<name:vhost>/<name:name>/waiting"
+_DELAYED = "topology/exchanges/of/<name:vhost>/<name:name>/delayed"
 
 urlpatterns = [
     path("shovels/", view_for_page(LinksPage), name="links"),

@@ -72,7 +72,7 @@ class OperationView(ClusterView):
     details_template: ClassVar[str] = ""
     """An optional template with additional details of the plan."""
     has_live_preview: ClassVar[bool] = False
-    """True if the plan is refreshed while the form is edited, by POSTs with ``look`` that change nothing."""
+    """True if the plan is refreshed while the form is edited, by POSTs with ``dry_run`` that change nothing."""
     skips_plan_review: ClassVar[bool] = False
     """True if the operation may start without a review of the plan, because the plan only restates the form."""
 
@@ -210,9 +210,10 @@ class OperationView(ClusterView):
         if self.skips_plan_review:
             return ""
         expected_text = self.confirmation_text(form)
-        if self.has_live_preview and not form.get("seen"):  # without JavaScript, no plan has been shown yet
+        fingerprint = form.get("fingerprint")
+        if self.has_live_preview and not fingerprint:  # without JavaScript, no plan has been shown yet
             return _("Nothing has been changed yet. Review the plan and confirm again.")
-        if form.get("seen") != plan_fingerprint(plan):
+        if fingerprint != plan_fingerprint(plan):
             return _(
                 "The cluster has changed since you opened this dialog. Nothing was changed. Review "
                 "the new plan."
@@ -258,7 +259,7 @@ class OperationView(ClusterView):
         }
         try:
             plan = self.plan(form)
-            context |= {"plan": plan, "seen": plan_fingerprint(plan)}
+            context |= {"plan": plan, "fingerprint": plan_fingerprint(plan)}
             if plan.risks:  # The dialog offers checkboxes instead of the refusal.
                 context |= {"plan": replace(plan, refusal=""), "risk_choices": _risk_choices(plan, form)}
         except AccessDenied as error:
@@ -300,7 +301,7 @@ def is_preview_request(request: HttpRequest) -> bool:
 
     Previews use POST to keep form values out of URLs and logs.
     """
-    return "look" in request.POST
+    return "dry_run" in request.POST
 
 
 def is_confirmation_typed(form: QueryDict, expected_text: str) -> bool:

@@ -31,7 +31,7 @@ class BulkQueueOperationView(OperationView):
     """Base view for operations on the queue in the URL, or on the queues in the form's ``queue`` fields.
 
     If the ``all`` field is set, the operation applies to all queues that match the queue list query in the
-    ``fit`` field.
+    ``filters`` field.
     """
 
     fields_template = "queues/_selection.html"
@@ -56,7 +56,9 @@ class BulkQueueOperationView(OperationView):
     def _matching_queues(self, form: QueryDict) -> list[QueueKey]:
         if self._matching_keys is None:
             predicates = list(
-                queue_predicates(parse_queue_filters(QueryDict(form.get("fit", "")[:MAX_FILTER_QUERY_CHARS])))
+                queue_predicates(
+                    parse_queue_filters(QueryDict(form.get("filters", "")[:MAX_FILTER_QUERY_CHARS]))
+                )
             )
             self._matching_keys = sorted(
                 queue.key

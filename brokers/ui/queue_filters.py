@@ -45,16 +45,18 @@ DELIVERY_PREDICATES: Final[dict[str, Callable[[Queue], bool]]] = {
 }
 DELIVERY_LABELS: Final = status_labels(*DELIVERY_PREDICATES)
 CHECKBOX_PREDICATES: Final[dict[str, Callable[[Queue], bool]]] = {
-    "unread": lambda queue: queue.consumers == 0,
+    "no_consumers": lambda queue: queue.consumers == 0,
     "backlog": lambda queue: bool(queue.messages),
-    "died": lambda queue: queue.counts.get("dead_lettered", 0) > 0 or (queue.dead_letter_rate or 0) > 0,
+    "dead_lettered": lambda queue: (
+        queue.counts.get("dead_lettered", 0) > 0 or (queue.dead_letter_rate or 0) > 0
+    ),
     "behind": lambda queue: bool(queue.max_replica_lag) or queue.online_replica_count < len(queue.replicas),
 }
 """The queue list's checkbox filters, by query parameter. Saved views store these names; see ``CHECKBOX_LABELS``."""
 CHECKBOX_LABELS: Final = {
-    "unread": _("no consumers"),
+    "no_consumers": _("no consumers"),
     "backlog": _("with messages"),
-    "died": _("has dead letters"),
+    "dead_lettered": _("has dead letters"),
     "behind": _("lagging replicas"),
 }
 WITHOUT_POLICY: Final = "-"

@@ -24,7 +24,7 @@ READ: Final = "brokers.read_messages"
 """The permission to see message bodies, properties and headers, or to copy them to another place."""
 OPERATE: Final = "brokers.operate_cluster"
 """The permission to change queues, messages, topology and nodes."""
-MANAGE: Final = "people.change_user"
+MANAGE: Final = "accounts.change_user"
 """The permission to manage users, credentials and the console's settings. It cannot be limited to some queues."""
 UNDECLARED: Final = gettext_lazy(
     "This action declares no permissions, so it is denied. Report this as a bug."

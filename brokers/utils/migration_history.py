@@ -1,32 +1,23 @@
-"""Detect databases that are too old for the squashed migrations."""
+"""Detect a console database from before the migrations were reset (docs/decisions/0112-migration-reset.md)."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
-LAST_UNSQUASHED_COMMIT: Final = "a81e16f4"
-"""A commit that contains all the migrations that were squashed."""
+PRE_RELEASE_MIGRATION: Final = ("people", "0001_initial")
+"""The app label and the name of a migration that only such a database has applied."""
 
 
 def diagnose_migration_history(connection: BaseDatabaseWrapper) -> str | None:
-    """Return an error message if the database has applied only a part of a squashed migration.
-
-    Django would fall back to the replaced migrations in that case, but their files no longer exist.
-    """
-    applied = MigrationRecorder(connection).applied_migrations()
-    # Without a connection, the loader ignores the history, so it can always build its graph.
-    for _key, migration in sorted(MigrationLoader(None).disk_migrations.items()):
-        missing = [key for key in migration.replaces if key not in applied]
-        if 0 < len(missing) < len(migration.replaces):
-            app_label, name = missing[0]
-            return (
-                f"The console's database is too old for this version: migration {app_label}.{name} has not "
-                f"been applied. The database was not changed. Install mqconsole at commit "
-                f"{LAST_UNSQUASHED_COMMIT}, run 'mqconsole migrate', and then upgrade again. "
-                "To restore an old backup, run the restore at that commit."
-            )
-    return None
+    """Return an error message if the database predates the reset. Migrating it would fail halfway."""
+    if PRE_RELEASE_MIGRATION not in MigrationRecorder(connection).applied_migrations():
+        return None
+    return (
+        f"The console's database {connection.settings_dict['NAME']} is from a development version and cannot be "
+        "migrated. It was not changed. For SQLite, set MQ_BACKUP_KEY and run 'mqconsole console_database backup' "
+        "with that version, move the database to another directory, and run 'mqconsole console_database restore' "
+        "with this version. For PostgreSQL, set DATABASE_URL to an empty database."
+    )

@@ -276,14 +276,14 @@ groups:
         annotations:
           summary: "The scheduled backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} overdue."
           runbook_url: https://mq.example.org/runbooks/backup-missed/
-      - alert: MqconsoleBackupUnproven
-        expr: mqconsole_backup_unproven_seconds > 14 * 86400
+      - alert: MqconsoleBackupUnverified
+        expr: mqconsole_backup_unverified_seconds > 14 * 86400
         labels:
           severity: warning
-          rule: backup-unproven
+          rule: backup-unverified
         annotations:
           summary: "No backup of {{ $labels.cluster }} has been verified for {{ $value | humanizeDuration }}."
-          runbook_url: https://mq.example.org/runbooks/backup-unproven/
+          runbook_url: https://mq.example.org/runbooks/backup-unverified/
       - alert: MqconsoleBackupDamaged
         expr: mqconsole_backups_damaged > 0
         labels:

@@ -60,7 +60,7 @@ def unacknowledge(alert: Alert, user: Any) -> AlertChange:
             None,
             "",
         )
-        return _record_change(locked, alert, user, locked.state, "", "alerts.given-back")
+        return _record_change(locked, alert, user, locked.state, "", "alerts.unacknowledged")
 
 
 def create_silence(user: Any, **fields: Any) -> Silence:
@@ -77,7 +77,7 @@ def create_maintenance_window(user: Any, **fields: Any) -> MaintenanceWindow:
     maintenance_window = MaintenanceWindow(created_by=user, **fields)
     _create_suppression(
         maintenance_window,
-        "alerts.window-planned",
+        "alerts.window-scheduled",
         {"weekly": maintenance_window.weekly, "zone": maintenance_window.zone},
     )
     return maintenance_window

@@ -73,7 +73,7 @@ def _describe_backlog(backlog: Backlog) -> str:
     """Describe why a queue is growing and what the consequence is."""
     parts = [
         _("{inflow}/s in, {outflow}/s out").format(
-            inflow=_format_rate(backlog["came"]), outflow=_format_rate(backlog["taken"])
+            inflow=_format_rate(backlog["inflow"]), outflow=_format_rate(backlog["outflow"])
         )
     ]
     if (consumers := backlog.get("consumers")) is not None:
@@ -81,17 +81,17 @@ def _describe_backlog(backlog: Backlog) -> str:
             count=number(consumers)
         )
         parts.append(consumers_text if consumers else _("no consumers"))
-    if (processing_time_s := backlog.get("each")) is not None:
+    if (processing_time_s := backlog.get("processing_time_s")) is not None:
         parts.append(_("{time} per message").format(time=duration(processing_time_s)))
     needed = (
-        ngettext("needs {count} more consumer", "needs {count} more consumers", backlog["needed"]).format(
-            count=number(backlog["needed"])
-        )
-        if "needed" in backlog
+        ngettext(
+            "needs {count} more consumer", "needs {count} more consumers", backlog["consumers_needed"]
+        ).format(count=number(backlog["consumers_needed"]))
+        if "consumers_needed" in backlog
         else ""
     )
-    if "full" in backlog:
-        at = localtime(datetime.fromtimestamp(backlog["full"], UTC))
+    if "full_at" in backlog:
+        at = localtime(datetime.fromtimestamp(backlog["full_at"], UTC))
         limit_text = _("the limit will be reached at {time}").format(time=f"{at:%H:%M %Z}")
         outlook = (
             _("{needed}, or {consequence}").format(needed=needed, consequence=limit_text)

@@ -84,7 +84,7 @@ def home_cluster_of(clusters: Iterable[Cluster]) -> Cluster | None:
 
 def service_metrics(now: datetime) -> dict[str, dict[str, float]]:
     """Return the heartbeat age of each console service. Services that never ran are omitted."""
-    return {name: {"silent": silent} for name, silent in heartbeats.ages(now.timestamp()).items()}
+    return {name: {"heartbeat_age": age_s} for name, age_s in heartbeats.ages(now.timestamp()).items()}
 
 
 def _read_collected(cluster: Cluster, at: float) -> MetricsSnapshot | None:
@@ -93,7 +93,7 @@ def _read_collected(cluster: Cluster, at: float) -> MetricsSnapshot | None:
     if not -leases.MAX_CLOCK_SKEW.total_seconds() <= at - cluster_latest.at <= MAX_COLLECTED_AGE_S:
         return None
     values = {"cluster": cluster_latest.values}
-    is_reachable = cluster_latest.values.get("", {}).get("answers", 0.0) > 0
+    is_reachable = cluster_latest.values.get("", {}).get("reachable", 0.0) > 0
     if is_reachable:
         values |= {kind: store.latest(cluster.pk, kind).values for kind in ("node", "queue")}
     return MetricsSnapshot(at, is_reachable, values, affected=cluster_latest.affected)

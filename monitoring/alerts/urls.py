@@ -39,7 +39,7 @@ urlpatterns = [
     path("alerts/rules/preview/", PreviewRuleView.as_view(), name="rule-preview"),
     path("alerts/rules/of/<slug:rule>/", RuleView.as_view(), name="rule"),
     path("alerts/rules/of/<slug:rule>/save/", SaveRuleView.as_view(), name="rule-save"),
-    path("alerts/rules/of/<slug:rule>/switch/", ToggleRuleView.as_view(), name="rule-toggle"),
+    path("alerts/rules/of/<slug:rule>/toggle/", ToggleRuleView.as_view(), name="rule-toggle"),
     path("alerts/rules/of/<slug:rule>/restore/", RestoreRuleView.as_view(), name="rule-restore"),
     path("alerts/rules/of/<slug:rule>/delete/", DeleteRuleView.as_view(), name="rule-delete"),
 ]

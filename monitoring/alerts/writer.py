@@ -180,8 +180,8 @@ class AlertWriter:
 
     def _apply_lifecycle(self, alert: Alert, before: AlertLifecycle | None, after: AlertLifecycle) -> None:
         has_changed_state = before is None or before.state != after.state
-        if before is not None and before.began != after.began:
-            self._set(alert, started=_to_datetime(after.began))
+        if before is not None and before.started != after.started:
+            self._set(alert, started=_to_datetime(after.started))
         if has_changed_state and after.state == "firing":
             self._fired.add(id(alert))
             self._set(alert, fired=self._now, fired_value=alert.value)
@@ -242,7 +242,7 @@ class AlertWriter:
             metric=alert.rule.metric,
             rule_kind=alert.rule.kind,
             is_home=self._is_home,
-            began=alert.started.timestamp(),
+            started=alert.started.timestamp(),
             ended=alert.resolved.timestamp() if alert.resolved is not None else None,
         )
 
@@ -311,7 +311,7 @@ class AlertWriter:
 def _lifecycle_of(alert: Alert) -> AlertLifecycle:
     return AlertLifecycle(
         state=cast(State, str(alert.state)),
-        began=alert.started.timestamp(),
+        started=alert.started.timestamp(),
         fired=alert.fired.timestamp() if alert.fired is not None else None,
         clear_since=alert.clear_since.timestamp() if alert.clear_since is not None else None,
         flapping=alert.flapping,

@@ -191,7 +191,7 @@ class Alert(models.Model):
             models.UniqueConstraint(
                 fields=("rule", "cluster", "subject_kind", "subject"),
                 condition=Q(resolved__isnull=True),
-                name="one_open_alert_a_subject",
+                name="one_open_alert_per_subject",
             ),
         )
 

@@ -129,7 +129,7 @@ class Notification(models.Model):
         indexes = (models.Index(fields=("state", "due")),)
         constraints = (
             models.UniqueConstraint(
-                fields=("change", "channel", "escalated"), name="one_notification_a_change_and_channel"
+                fields=("change", "channel", "escalated"), name="one_notification_per_change_and_channel"
             ),
         )
 

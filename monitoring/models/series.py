@@ -33,7 +33,7 @@ class Series(MetricsModel):
         ordering = ("kind", "name")
         verbose_name_plural = "series"
         constraints = (
-            models.UniqueConstraint(fields=("cluster", "kind", "name"), name="one_series_a_subject"),
+            models.UniqueConstraint(fields=("cluster", "kind", "name"), name="one_series_per_subject"),
         )
 
     def __str__(self) -> str:
@@ -54,7 +54,7 @@ class Block(MetricsModel):
 
     class Meta:
         constraints = (
-            models.UniqueConstraint(fields=("series", "tier", "start"), name="one_block_a_time_and_series"),
+            models.UniqueConstraint(fields=("series", "tier", "start"), name="one_block_per_time_and_series"),
         )
         indexes = (models.Index(fields=("tier", "start")),)
 
@@ -73,7 +73,7 @@ class LatestValues(MetricsModel):
     affected = models.JSONField(default=dict, help_text="Metric -> the names of the objects that it counts.")
 
     class Meta:
-        constraints = (models.UniqueConstraint(fields=("cluster", "kind"), name="one_latest_a_kind"),)
+        constraints = (models.UniqueConstraint(fields=("cluster", "kind"), name="one_latest_per_kind"),)
 
     def __str__(self) -> str:
         return f"latest of {self.kind} in {self.cluster_id}"

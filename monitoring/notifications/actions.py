@@ -39,7 +39,7 @@ def set_channel_enabled(channel: Channel, *, enabled: bool) -> None:
         channel.enabled = enabled
         channel.save(update_fields=["enabled"])
         dropped = 0 if enabled else sender.drop_waiting(channel)
-        _audit("channels.switched-on" if enabled else "channels.switched-off", channel, dropped=dropped)
+        _audit("channels.enabled" if enabled else "channels.disabled", channel, dropped=dropped)
 
 
 def delete_channel(channel: Channel, reason: str) -> None:
@@ -93,8 +93,8 @@ def retry(notification: Notification) -> None:
 def _route_details(route: Route) -> dict[str, Any]:
     # The keys are those of existing audit events.
     return {
-        "least_severity": route.min_severity,
-        "resolved_too": route.send_resolved,
+        "min_severity": route.min_severity,
+        "send_resolved": route.send_resolved,
         **{name: getattr(route, name) for name in ("labels", "after", "enabled", "position")},
     }
 

@@ -58,7 +58,7 @@ def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
         }
     )
     if not result["ok"]:
-        raise DeliveryError(result["detail"], is_permanent=result["lasting"])
+        raise DeliveryError(result["detail"], is_permanent=result["is_permanent"])
     return str(result["detail"])
 
 

@@ -7,7 +7,7 @@ or disable certificate verification are rejected. The process has none of the co
 killed safely.
 
 A request with ``url`` and ``allowed`` (a list of networks) only validates the URL. With ``title``, ``body``
-and ``type``, it also sends a message. The response has ``ok``, ``detail`` and ``lasting`` (the failure is
+and ``type``, it also sends a message. The response has ``ok``, ``detail`` and ``is_permanent`` (the failure is
 permanent).
 """
 
@@ -64,9 +64,9 @@ def handle_request(request: Mapping[str, Any], services: frozenset[str] = ALLOWE
     try:
         service = find_service(request["url"], services)
     except ChatUrlRejected as error:
-        return {"ok": False, "detail": str(error), "lasting": True}
+        return {"ok": False, "detail": str(error), "is_permanent": True}
     if "body" not in request:
-        return {"ok": True, "detail": service.service_name, "lasting": False}
+        return {"ok": True, "detail": service.service_name, "is_permanent": False}
     restrict_name_resolution()
     log = _RedactingHandler(request["url"])
     logger = logging.getLogger("apprise")
@@ -78,7 +78,7 @@ def handle_request(request: Mapping[str, Any], services: frozenset[str] = ALLOWE
         if is_sent
         else log.text or f"rejected by {service.service_name}"
     )
-    return {"ok": bool(is_sent), "detail": detail, "lasting": False}
+    return {"ok": bool(is_sent), "detail": detail, "is_permanent": False}
 
 
 def _notify(service: Any, request: Mapping[str, Any]) -> bool:

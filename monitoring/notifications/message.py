@@ -143,7 +143,7 @@ def _entry(item: Payload) -> dict[str, Any]:
     notes = []
     if item["event"] == payload.ESCALATED:
         notes.append(_("This alert has not been acknowledged."))
-    if item["firing_untold"]:
+    if item["firing_undelivered"]:
         notes.append(_("This alert was resolved before its firing notification could be delivered."))
     return {
         **entry,

@@ -189,7 +189,7 @@ def _resolved_notifications(change: AlertChange, routes: Sequence[Route]) -> lis
             change=change,
             alert=alert,
             channel_id=pk,
-            payload=payload.for_change(change, is_firing_unsent=pk in unnotified_channels),
+            payload=payload.for_change(change, is_firing_undelivered=pk in unnotified_channels),
         )
         for pk in channels
     ]

@@ -35,11 +35,15 @@ def labels_of(alert: Alert) -> dict[str, str]:
 
 
 def for_change(
-    change: AlertChange, *, escalated: bool = False, is_firing_unsent: bool = False, is_late: bool = False
+    change: AlertChange,
+    *,
+    escalated: bool = False,
+    is_firing_undelivered: bool = False,
+    is_late: bool = False,
 ) -> dict[str, Any]:
     """Build the notification payload for an alert's state change.
 
-    ``is_firing_unsent`` (the payload key ``firing_untold``) means that the alert was resolved before its firing
+    ``is_firing_undelivered`` means that the alert was resolved before its firing
     notification was sent. An escalation or a late notification is created some time after the change, so it has
     the alert's current text.
     """
@@ -48,7 +52,7 @@ def for_change(
         "event": ESCALATED if escalated else str(change.state),
         "at": _format_time(change.at),
         "text": alert.text if escalated or is_late else change.text,
-        "firing_untold": is_firing_unsent,
+        "firing_undelivered": is_firing_undelivered,
         "alert": {
             "id": alert.pk,
             "url": absolute_url(reverse("alert", args=(alert.cluster.slug, alert.pk))),
@@ -66,7 +70,7 @@ def for_change(
             "fired_value": alert.fired_value,
             "fired_value_text": _fired_value_text(alert),
             "since": _format_time(alert.since),
-            "began": _format_time(alert.started),
+            "started": _format_time(alert.started),
             "fired": _format_time(alert.fired),
             "resolved": _format_time(alert.resolved),
         },
@@ -75,7 +79,7 @@ def for_change(
 
 def for_test(text: str, at: datetime) -> dict[str, Any]:
     """Build the payload of a test notification."""
-    return {"event": TEST, "at": _format_time(at), "text": text, "firing_untold": False, "alert": None}
+    return {"event": TEST, "at": _format_time(at), "text": text, "firing_undelivered": False, "alert": None}
 
 
 def _fired_value_text(alert: Alert) -> str | None:

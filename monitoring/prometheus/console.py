@@ -25,8 +25,8 @@ _COLLECTED_METRICS: Final = {
         ("backup_age", "backup_age_seconds", "Age of the newest complete backup", 1),
         ("backup_overdue", "backup_overdue_seconds", "Time by which the scheduled backup is overdue", 1),
         (
-            "backup_unproven",
-            "backup_unproven_seconds",
+            "backup_unverified",
+            "backup_unverified_seconds",
             "Time since a backup was last verified by restoring it",
             1,
         ),

@@ -26,7 +26,7 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
             else None
         )
         if since is not None:
-            metrics["backup_unproven"] = now - since.timestamp()
+            metrics["backup_unverified"] = now - since.timestamp()
     schedule = cluster.backup_schedules.filter(enabled=True).first()
     if schedule is not None:
         # The due time advances when a backup starts, so only the completed backups reveal a failure.

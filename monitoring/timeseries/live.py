@@ -44,10 +44,10 @@ def compute_metrics(
 ) -> dict[Subject, Values]:
     """Return the metrics of all subjects. Unknown metrics are omitted.
 
-    If the cluster is unreachable (``connection_error`` is set), only ``answers`` ("Reachable") is returned.
+    If the cluster is unreachable (``connection_error`` is set), only ``reachable`` is returned.
     """
     if connection_error is not None:
-        return {CLUSTER: {"answers": 0.0}}
+        return {CLUSTER: {"reachable": 0.0}}
     metrics = {Subject("node", node.name): node_values(node) for node in nodes}
     node_count, draining = len(nodes), draining_nodes(nodes)
     queue_metrics = {
@@ -85,7 +85,7 @@ def draining_nodes(nodes: Iterable[Node]) -> frozenset[str]:
 
 def queue_values(queue: Queue, node_count: int, draining: Container[str] = ()) -> Values:
     """Return the metrics of one queue in a cluster of ``node_count`` nodes."""
-    health = {"led": float(queue.led), "quorum": float(queue.state != "no-quorum")}
+    health = {"has_leader": float(queue.led), "quorum": float(queue.state != "no-quorum")}
     if queue.replicated:
         health |= _replica_values(queue, node_count, draining)
     if queue.is_internal:
@@ -210,7 +210,7 @@ def cluster_values(nodes: Sequence[Node], queues: Iterable[Mapping[str, float]],
     queue_metrics = list(queues)
     return {
         **node_summary_values(nodes),
-        "queues_stuck": float(sum(1 for queue in queue_metrics if not queue["led"])),
+        "queues_without_leader": float(sum(1 for queue in queue_metrics if not queue["has_leader"])),
         **aggregate_queues(lambda name: [queue[name] for queue in queue_metrics if name in queue], count),
     }
 
@@ -258,7 +258,7 @@ def node_summary_values(nodes: Sequence[Node]) -> Values:
     unroutable = [node.unroutable_rate for node in running if node.unroutable_rate is not None]
     return {
         **({"unroutable_rate": sum(unroutable)} if unroutable else {}),
-        "answers": 1.0,
+        "reachable": 1.0,
         "nodes": float(len(nodes)),
         "nodes_running": float(len(running)),
         "quorum": float(2 * len(running) > sum(not node.joining for node in nodes)),

@@ -54,7 +54,7 @@ def latest(cluster_id: int, kind: str, metrics: Iterable[str] | None = None) -> 
     """
     if kind == "console":
         now = time.time()
-        return Latest(now, {name: {"silent": age_s} for name, age_s in heartbeats.ages(now).items()})
+        return Latest(now, {name: {"heartbeat_age": age_s} for name, age_s in heartbeats.ages(now).items()})
     row = LatestValues.objects.filter(cluster_id=cluster_id, kind=kind).first()
     if row is None:
         return Latest(0.0, {})
@@ -229,18 +229,18 @@ class _BucketRange:
             cluster_id=self._cluster_id, kind=CLUSTER.kind, name=CLUSTER.name
         ).first()
         segments = (
-            self.segments([cluster_series.pk], ("answers",)).get(cluster_series.pk, [])
+            self.segments([cluster_series.pk], ("reachable",)).get(cluster_series.pk, [])
             if cluster_series is not None
             else []
         )
-        buckets = Buckets("answers", self.start, self.width, self.count)
-        current = latest(self._cluster_id, CLUSTER.kind, ("answers",))
+        buckets = Buckets("reachable", self.start, self.width, self.count)
+        current = latest(self._cluster_id, CLUSTER.kind, ("reachable",))
         fill(
             buckets,
-            "answers",
+            "reachable",
             segments,
             None,
-            self.latest_sample(current, current.values.get(CLUSTER.name, {}).get("answers")),
+            self.latest_sample(current, current.values.get(CLUSTER.name, {}).get("reachable")),
             carry_forward=False,
         )
         return buckets.as_flags()

@@ -1,1 +1,1 @@
-"""Console users, roles, sign-in and API tokens. The Django app label is ``people``."""
+"""Console users, roles, sign-in and API tokens."""

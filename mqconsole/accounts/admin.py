@@ -192,4 +192,4 @@ class ApiTokenAdmin(ReadOnlyAdmin):
 
     def has_revoke_permission(self, request: HttpRequest) -> bool:
         """Allow users who may manage API tokens."""
-        return request.user.has_perm("people.change_apitoken")
+        return request.user.has_perm("accounts.change_apitoken")

@@ -77,7 +77,7 @@ class ConsoleAdminSite(AdminSite):
 
 
 _NON_RESUBMITTABLE_FORMS: Final = (
-    "people_user_add",
+    "accounts_user_add",
     "auth_user_password_change",
     "brokers_cluster_add",
     "brokers_cluster_change",

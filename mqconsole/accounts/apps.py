@@ -13,7 +13,6 @@ class AccountsConfig(AppConfig):
     """Users and roles."""
 
     name = "mqconsole.accounts"
-    label = "people"
     verbose_name = _("Users")
 
     def ready(self) -> None:
@@ -21,8 +20,8 @@ class AccountsConfig(AppConfig):
         from mqconsole.accounts.views import profile
 
         profile.connect()
-        post_migrate.connect(create_roles, dispatch_uid="people.create_roles")
-        user_logged_in.connect(_on_signed_in, dispatch_uid="people.signed_in")
+        post_migrate.connect(create_roles, dispatch_uid="accounts.create_roles")
+        user_logged_in.connect(_on_signed_in, dispatch_uid="accounts.signed_in")
 
 
 def _on_signed_in(sender: object, request: HttpRequest, user: Any, **kwargs: object) -> None:

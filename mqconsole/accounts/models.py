@@ -24,7 +24,7 @@ from brokers.utils.authorization import MANAGE, OPERATE, READ, Principal
 from brokers.utils.encrypted_fields import EncryptedJSONField
 from mqconsole.accounts.roles import ADMIN, BUILTIN_ROLES, HANDLE_ALERTS
 
-SALT: Final = "mqconsole.people.session"
+SALT: Final = "mqconsole.accounts.session"
 
 
 def _new_session_salt() -> str:
@@ -153,7 +153,7 @@ class User(AbstractUser):
         self.known_networks.all().delete()
         action_performed.send(
             sender=User,
-            kind="people.credentials-revoked",
+            kind="users.credentials-revoked",
             subject=self.get_username(),
             details={"reason": reason},
         )

@@ -20,8 +20,8 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import render
 from django.utils.translation import gettext as _
 
-PASSWORD_FIELD: Final = "proof_password"  # noqa: S105 - the name of a form field
-AUTHENTICATED_AT_KEY: Final = "proven"
+PASSWORD_FIELD: Final = "reauthentication_password"  # noqa: S105 - the name of a form field
+AUTHENTICATED_AT_KEY: Final = "authenticated_at"
 """The session key for the Unix time of the last authentication."""
 MAX_PASSWORD_LENGTH: Final = 4096
 """Longer passwords are rejected, because they only cost hashing time."""

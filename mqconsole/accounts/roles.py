@@ -55,7 +55,7 @@ _READ_ONLY_MODEL_SUFFIXES: Final = (
     "_heartbeat",
 )
 """Historical records, which not even an admin may edit."""
-_MANAGED_APPS: Final = ("people", "brokers", "monitoring", "django_celery_beat", "audit")
+_MANAGED_APPS: Final = ("accounts", "brokers", "monitoring", "django_celery_beat", "audit")
 
 SEE: Final = authorization.VIEW
 MANAGE: Final = authorization.MANAGE

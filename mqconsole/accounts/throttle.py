@@ -30,7 +30,7 @@ MAX_AUDITED_FAILURES: Final = 1000
 TRUST_PERIOD: Final = timedelta(days=90)
 """Time for which a browser and a network stay trusted after a successful sign-in."""
 MINUTE_S: Final = 60
-_DEVICE_SALT: Final = "mqconsole.people.device"
+_DEVICE_SALT: Final = "mqconsole.accounts.device"
 _SIGNED_IN_USER: Final = "device_cookie_user"
 
 attempt_failed = Signal()
@@ -71,7 +71,7 @@ def attempt(request: HttpRequest | None, username: str, check: Callable[[], Resu
 def _account_key(username: str, user: User | None) -> str:
     # With the password hash in the key, a new password lifts the account's limits but not those of a network.
     identity = f"name:{username}" if user is None else f"user:{user.pk}:{user.password}"
-    return salted_hmac("mqconsole.people.throttle", identity, algorithm="sha256").hexdigest()
+    return salted_hmac("mqconsole.accounts.throttle", identity, algorithm="sha256").hexdigest()
 
 
 def _is_blocked(current: FailedAttempt, user: User | None, *, counts_itself: bool = False) -> bool:

@@ -23,9 +23,9 @@ from mqconsole.api.schema import interactive_docs
 _SETTINGS = "clusters/<slug:cluster>/settings"
 
 urlpatterns = [
-    path(f"{_SETTINGS}/people/", view_for_page(UsersPage), name="settings-console-users"),
-    path(f"{_SETTINGS}/people/add/", UserFormView.as_view(), name="settings-console-user-add"),
-    path(f"{_SETTINGS}/people/of/<int:pk>/", UserFormView.as_view(), name="settings-console-user"),
+    path(f"{_SETTINGS}/console-users/", view_for_page(UsersPage), name="settings-console-users"),
+    path(f"{_SETTINGS}/console-users/add/", UserFormView.as_view(), name="settings-console-user-add"),
+    path(f"{_SETTINGS}/console-users/of/<int:pk>/", UserFormView.as_view(), name="settings-console-user"),
     path(f"{_SETTINGS}/roles/", view_for_page(RolesPage), name="settings-roles"),
     path(f"{_SETTINGS}/roles/add/", RoleView.as_view(), name="settings-role-add"),
     path(f"{_SETTINGS}/roles/of/<int:pk>/", RoleView.as_view(), name="settings-role"),
@@ -42,7 +42,9 @@ urlpatterns = [
     path("login/", ConsoleLoginView.as_view(), name="account_inactive"),  # likewise
     path("login/oidc/<slug:provider_id>/login/", start_sign_in, name="openid_connect_login"),
     path("login/oidc/<slug:provider_id>/login/callback/", sso.callback, name="openid_connect_callback"),
-    any_signed_in_user(path("account/proof/", ReauthenticateView.as_view(), name="account_reauthenticate")),
+    any_signed_in_user(
+        path("account/reauthenticate/", ReauthenticateView.as_view(), name="account_reauthenticate")
+    ),
     any_signed_in_user(path("account/second-factor/", include("allauth.mfa.urls"))),
     any_signed_in_user(path("logout/", LogoutView.as_view(), name="logout")),
     any_signed_in_user(path("account/password/", ChangePasswordView.as_view(), name="password-change")),

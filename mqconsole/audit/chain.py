@@ -199,6 +199,8 @@ def _verify_events(
             event_details = {
                 name: value for name, value in event.parsed_details.items() if name != REQUEST_ID_KEY
             }
+            if "who" in event_details:  # from a backup that ``pre_release_database`` has converted
+                event_details["user"] = event_details.pop("who")
             states[event.operation] = event.kind, event_details
         previous, expected = event.digest, event.seq + 1
         verification.count += 1
@@ -239,7 +241,7 @@ def audited_fields(operation: Operation) -> dict[str, Any]:
     return {
         "kind": operation.kind,
         "target": operation.target,
-        "who": operation.created_by.get_username() if operation.created_by else "",
+        "user": operation.created_by.get_username() if operation.created_by else "",
         "reason": operation.reason,
     }
 

@@ -22,7 +22,7 @@ COLUMNS: Final = (
 def filter_events(filters: Mapping[str, str]) -> QuerySet[Event]:
     """Return the events that match ``filters``, newest first.
 
-    The filters are ``kind`` (or a prefix such as ``people``), ``actor``, ``cluster``, ``q`` (words in the
+    The filters are ``kind`` (or a prefix such as ``users``), ``actor``, ``cluster``, ``q`` (words in the
     kind, subject or details), and ``since`` and ``until`` (ISO 8601). Raises ``ValueError`` for an invalid
     time.
     """

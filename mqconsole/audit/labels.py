@@ -15,7 +15,7 @@ CATEGORY_LABELS: Final = {
     "operation": gettext_lazy("operations"),
     "exports": gettext_lazy("exported messages"),
     "messages": gettext_lazy("messages"),
-    "people": gettext_lazy("users"),
+    "users": gettext_lazy("users"),
     "roles": gettext_lazy("roles"),
     "tokens": gettext_lazy("API tokens"),
     "clusters": gettext_lazy("clusters"),
@@ -28,7 +28,7 @@ CATEGORY_LABELS: Final = {
     "routes": gettext_lazy("notification routes"),
     "notifications": gettext_lazy("notifications"),
 }
-"""Labels for the category in an event type, such as "people" (console users) in "people.signed-in"."""
+"""Labels for the category in an event type, such as "users" in "users.signed-in"."""
 ACTION_LABELS: Final = {
     "acknowledged": gettext_lazy("acknowledged"),
     "added": gettext_lazy("added"),
@@ -40,21 +40,21 @@ ACTION_LABELS: Final = {
     "factor-added": gettext_lazy("second factor added"),
     "factor-removed": gettext_lazy("second factor removed"),
     "factor-renewed": gettext_lazy("second factor renewed"),
-    "given-back": gettext_lazy("unacknowledged"),
-    "given-up": gettext_lazy("declared lost"),
+    "unacknowledged": gettext_lazy("unacknowledged"),
+    "declared-lost": gettext_lazy("declared lost"),
     "invited": gettext_lazy("invited"),
     "limit.added": gettext_lazy("limit added"),
     "limit.changed": gettext_lazy("limit changed"),
     "limit.deleted": gettext_lazy("limit deleted"),
     "locked-out": gettext_lazy("locked out"),
-    "proven": gettext_lazy("re-authenticated"),
+    "reauthenticated": gettext_lazy("re-authenticated"),
     "recovered": gettext_lazy("restored from a backup"),
     "removal-finished": gettext_lazy("node removal finished"),
     "removal-started": gettext_lazy("node removal started"),
     "restored": gettext_lazy("reset to default"),
     "retried": gettext_lazy("resent"),
-    "rights-given": gettext_lazy("permissions granted"),
-    "rights-taken": gettext_lazy("permissions revoked"),
+    "permissions-granted": gettext_lazy("permissions granted"),
+    "permissions-revoked": gettext_lazy("permissions revoked"),
     "rotation-finished": gettext_lazy("rotation finished"),
     "rotation-started": gettext_lazy("rotation started"),
     "searched": gettext_lazy("searched"),
@@ -64,15 +64,14 @@ ACTION_LABELS: Final = {
     "signed-out": gettext_lazy("signed out"),
     "silence-ended": gettext_lazy("silence ended"),
     "silenced": gettext_lazy("silenced"),
-    "switched-off": gettext_lazy("disabled"),
-    "switched-on": gettext_lazy("enabled"),
-    "taken": gettext_lazy("downloaded"),
+    "disabled": gettext_lazy("disabled"),
+    "enabled": gettext_lazy("enabled"),
     "tested": gettext_lazy("tested"),
     "viewed": gettext_lazy("viewed"),
     "window-ended": gettext_lazy("maintenance window ended"),
-    "window-planned": gettext_lazy("maintenance window scheduled"),
+    "window-scheduled": gettext_lazy("maintenance window scheduled"),
 }
-"""Labels for the action in an event type, such as "signed-in" in "people.signed-in"."""
+"""Labels for the action in an event type, such as "signed-in" in "users.signed-in"."""
 
 
 def action_label(event: Event) -> str:
@@ -105,6 +104,6 @@ def detail_items(event: Event) -> Iterator[tuple[str, str]]:
 def _format_value(name: str, value: Any) -> str:
     if not isinstance(value, list):
         return str(value)
-    if name == "rights":  # each starts with its app and model
+    if name == "permissions":  # each starts with its app and model
         return ", ".join(str(permission).rpartition(" | ")[2] for permission in value)
     return " → ".join(map(str, value))  # old and new value

@@ -18,7 +18,7 @@ class Event(models.Model):
     )
     at = models.DateTimeField(db_index=True)
     kind = models.CharField(
-        max_length=60, db_index=True, help_text="The event type, such as operation.done or people.signed-in."
+        max_length=60, db_index=True, help_text="The event type, such as operation.done or users.signed-in."
     )
     actor = models.CharField(
         max_length=150, db_index=True, help_text="The username. Empty for actions of the console itself."

@@ -37,7 +37,7 @@ def connect() -> None:
     user_logged_out.connect(_on_signed_out, dispatch_uid="audit.out")
     attempt_failed.connect(_on_attempt_failed, dispatch_uid="audit.failed")
     failures_suppressed.connect(_on_failures_suppressed, dispatch_uid="audit.suppressed")
-    reauthenticated.connect(_on_reauthenticated, dispatch_uid="audit.proof")
+    reauthenticated.connect(_on_reauthenticated, dispatch_uid="audit.reauthenticated")
     post_init.connect(_remember_initial_values, sender=user, dispatch_uid="audit.remember")
     for model in (user, Group, RoleLimit, ApiToken, Cluster):
         post_save.connect(_on_saved, sender=model, dispatch_uid=f"audit.saved.{model.__name__}")
@@ -98,28 +98,28 @@ def _request_actor(request: HttpRequest | None, name: str) -> Actor:
 
 
 def _on_signed_in(sender: object, request: HttpRequest, user: Any, **kwargs: Any) -> None:
-    append("people.signed-in", user.get_username(), by=_request_actor(request, user.get_username()))
+    append("users.signed-in", user.get_username(), by=_request_actor(request, user.get_username()))
 
 
 def _on_signed_out(sender: object, request: HttpRequest, user: Any, **kwargs: Any) -> None:
     if user is not None:
-        append("people.signed-out", user.get_username(), by=_request_actor(request, user.get_username()))
+        append("users.signed-out", user.get_username(), by=_request_actor(request, user.get_username()))
 
 
 def _on_attempt_failed(
     sender: object, request: HttpRequest | None, username: str, is_locked: bool, **kwargs: Any
 ) -> None:
-    append("people.sign-in-failed", username[:150], by=_request_actor(request, ""))
+    append("users.sign-in-failed", username[:150], by=_request_actor(request, ""))
     if is_locked:
-        append("people.locked-out", username[:150], by=_request_actor(request, ""))
+        append("users.locked-out", username[:150], by=_request_actor(request, ""))
 
 
 def _on_failures_suppressed(sender: object, **kwargs: Any) -> None:
-    append("people.sign-in-flood", by=Actor(), details={"failures": f"more than {MAX_AUDITED_FAILURES}"})
+    append("users.sign-in-flood", by=Actor(), details={"failures": f"more than {MAX_AUDITED_FAILURES}"})
 
 
 def _on_reauthenticated(sender: object, request: HttpRequest, **kwargs: Any) -> None:
-    append("people.proven", request.user.get_username())
+    append("users.reauthenticated", request.user.get_username())
 
 
 def _remember_initial_values(sender: object, instance: Any, **kwargs: Any) -> None:
@@ -172,21 +172,21 @@ def _changes(instance: Any, created: bool) -> dict[str, Any]:
 def _on_permissions_changed(
     sender: type[Any], instance: Any, action: str, pk_set: set[int] | None, **kwargs: Any
 ) -> None:
-    verb = {"post_add": "given", "post_remove": "taken", "post_clear": "taken"}.get(action)
+    verb = {"post_add": "granted", "post_remove": "revoked", "post_clear": "revoked"}.get(action)
     if verb is None or (action != "post_clear" and not pk_set):
         return
     model = kwargs["model"]
     names = [str(related) for related in model.objects.filter(pk__in=pk_set or ())] or ["all"]
     append(
-        f"{_event_prefix(type(instance))}.rights-{verb}",
+        f"{_event_prefix(type(instance))}.permissions-{verb}",
         str(_name(instance)),
-        details={"rights": sorted(names)},
+        details={"permissions": sorted(names)},
     )
 
 
 def _factor_receiver(verb: str) -> Any:
     def receive(sender: object, request: HttpRequest, user: Any, authenticator: Any, **kwargs: Any) -> None:
-        append(f"people.factor-{verb}", user.get_username(), details={"type": str(authenticator.type)})
+        append(f"users.factor-{verb}", user.get_username(), details={"type": str(authenticator.type)})
 
     return receive
 
@@ -196,7 +196,7 @@ _FACTOR_RECEIVERS: Final = {verb: _factor_receiver(verb) for verb in ("added", "
 
 def _event_prefix(model: type[Any]) -> str:
     return {
-        "User": "people",
+        "User": "users",
         "Group": "roles",
         "RoleLimit": "roles.limit",
         "ApiToken": "tokens",

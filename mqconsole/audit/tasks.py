@@ -17,7 +17,7 @@ from mqconsole.audit import chain
 from mqconsole.audit.context import Actor
 from mqconsole.audit.models import Event
 
-MACHINES_LOST_EVENT = "machines.given-up"
+MACHINES_LOST_EVENT = "machines.declared-lost"
 MACHINE_INVITED_EVENT = "machines.invited"
 MAX_REPORT_LINES = 100
 """The max lines of an offline command's report in its audit event. The report file has all of them."""

@@ -86,7 +86,7 @@
     if (form.id !== "reauthentication") return;
     rejectedRequests.forEach((config, source) => {
       // Polling requests can be waiting too. A GET would put the password in the URL, and so in access logs.
-      if (config.needsPassword) config.formData.set("proof_password", form.elements.proof_password.value);
+      if (config.needsPassword) config.formData.set("reauthentication_password", form.elements.reauthentication_password.value);
       retryRequest(source, config);
     });
   });
@@ -99,7 +99,7 @@
   window.addEventListener("pagehide", () => clearTimeout(bannerTimer));
 
   // --- Keep the input of a form that the server rejects. The server never sends secrets back, and cannot send files.
-  const FIELDS = "input:not([type=hidden], [name=proof_password]), select, textarea";
+  const FIELDS = "input:not([type=hidden], [name=reauthentication_password]), select, textarea";
   const REJECTED_STATUSES = [409, 422];
   const fieldKey = ({ name, type, value }) => (["checkbox", "radio"].includes(type) ? `${name}=${value}` : name);
 

@@ -27,7 +27,7 @@ FILTERS: tuple[dict[str, str], ...] = (
     {"q": "orders.00"},
     {"q": "5"},
     {"backlog": "1"},
-    {"unread": "1"},
+    {"no_consumers": "1"},
     {"type": "replicated"},
     {"state": "running"},
     {"page": "3"},
@@ -35,7 +35,7 @@ FILTERS: tuple[dict[str, str], ...] = (
 TIMED_PAGES = (
     "queues/",
     "queues/?sort=-ready",
-    "queues/?q=7&unread=1&sort=-publish",
+    "queues/?q=7&no_consumers=1&sort=-publish",
     "queues/?page=150&sort=leader",
     f"queues/{DEFAULT_VHOST_SEGMENT}/orders.00003/",
     "",

@@ -91,7 +91,7 @@ PAGES: Final[Mapping[str, str]] = {
     "second-factor": "/account/second-factor/",
     "not-found": "/nothing/",
     "admin": "/admin/",
-    "admin-people": "/admin/people/user/",
+    "admin-accounts": "/admin/accounts/user/",
 }
 """URLs by screenshot name, relative to the cluster's URL unless they start with a slash."""
 

@@ -78,7 +78,7 @@ CLEANUP_SCRIPT: Final = (
 EXPIRE_REAUTH_SCRIPT: Final = (
     "from django.contrib.sessions.backends.db import SessionStore\n"
     "session = SessionStore({key!r})\n"
-    "session['proven'] = 0\n"
+    "session['authenticated_at'] = 0\n"
     "session.save()\n"
 )
 """Expires the session's last re-authentication."""

@@ -22,7 +22,7 @@ def _plug_in_key(page: Page) -> None:
 
 
 def _reauthenticate(page: Page) -> None:
-    page.locator("[name=proof_password]").fill(PASSWORD)
+    page.locator("[name=reauthentication_password]").fill(PASSWORD)
     page.keyboard.press("Enter")
 
 
@@ -55,7 +55,7 @@ def test_sign_in_with_password_and_security_key(console: Console, page: Page) ->
 
 
 def _is_plan(request: Request) -> bool:
-    return 'name="look"' in (request.post_data or "")
+    return 'name="dry_run"' in (request.post_data or "")
 
 
 def _hold_plans(route: Route) -> None:

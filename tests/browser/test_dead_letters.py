@@ -154,7 +154,7 @@ def test_dead_letters_can_be_selected_edited_throttled_and_discarded(
         page.get_by_role("button", name="Discard all…").click()
         dialog.locator("[name=typed]").fill("sacks.dead")
         dialog.get_by_label("Reason").fill("a test")
-        if (password_field := dialog.locator("[name=proof_password]")).count():
+        if (password_field := dialog.locator("[name=reauthentication_password]")).count():
             password_field.fill(PASSWORD)
         dialog.get_by_role("button", name="Discard", exact=True).click()
         expect(operation).to_contain_text(re.compile(r"Discarded [\d,]+ messages\."))

@@ -102,7 +102,7 @@ def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     (redrive,) = stack.rows("select id from brokers_operation where kind = 'redrive'")
     result = stack.operation(redrive["id"])["result"]
     assert result["done"] > 0
-    assert not result["came_back"]
+    assert not result["dead_lettered_again"]
 
     pids = {name: stack.pid(name) for name in stack.cluster.names}
     page.get_by_role("link", name="Run drill…").click()

@@ -17,7 +17,7 @@ def confirm(page: Page, button: str, typed: str = "") -> None:
     if typed:
         dialog.locator("[name=typed]").fill(typed)
     dialog.get_by_label("Reason").fill("a test")
-    if (password_field := dialog.locator("[name=proof_password]")).count():
+    if (password_field := dialog.locator("[name=reauthentication_password]")).count():
         password_field.fill(PASSWORD)
     dialog.get_by_role("button", name=button, exact=True).click()
 

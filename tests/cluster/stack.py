@@ -209,8 +209,8 @@ class Stack:
         path = f"/clusters/local/{path}"
         while True:
             try:
-                plan = re.search(r'name="seen" value="(\w+)"', self.session.get(path, **fields))
-                url = self.session.post(path, seen=plan[1] if plan else "", reason="a test", **fields)
+                plan = re.search(r'name="fingerprint" value="(\w+)"', self.session.get(path, **fields))
+                url = self.session.post(path, fingerprint=plan[1] if plan else "", reason="a test", **fields)
                 break
             except (FormRejected, urllib.error.HTTPError):
                 if time.monotonic() > deadline:
@@ -223,7 +223,7 @@ class Stack:
     def set_rate_limit(self, operation: int, rate: int | None) -> None:
         """Set the operation's rate limit in units per second."""
         path = f"/clusters/local/operations/{operation}/control/"
-        self.session.post(path, act="limit", rate=rate or "")
+        self.session.post(path, command="limit", rate=rate or "")
 
     def rows(self, query: str, *values: Any) -> list[dict[str, Any]]:
         """Run a read-only query on the console's database."""

@@ -260,7 +260,7 @@ def test_missed_and_unverified_backup_alerts(
     old = timezone.now() - timedelta(days=20)
     Backup.objects.update(cut=old, completed=old, created=old)
     BackupSchedule.objects.filter(pk=plan.pk).update(due=old + timedelta(days=1), created=old)
-    alerting.until_fires("backup-missed", "backup-unproven")
+    alerting.until_fires("backup-missed", "backup-unverified")
     schedule.tick()
     for operation in worker.unclaimed_operations():
         while worker.run_slice(operation):
@@ -269,7 +269,7 @@ def test_missed_and_unverified_backup_alerts(
     newest = Backup.objects.latest("created")
     verify_plan = Plan(params=VerifyParameters(backup=newest.name))
     run_to_success(runner.confirm(VerifyBackup(), alerting.row, verify_plan))
-    alerting.until_resolved("backup-unproven")
+    alerting.until_resolved("backup-unverified")
 
 
 def test_node_resource_clock_and_certificate_alerts(

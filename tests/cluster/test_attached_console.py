@@ -171,9 +171,9 @@ def test_the_nodes_page_restarts_a_node_but_cannot_add_one(installation: Install
             return {node.pid for node in adapter.snapshot().nodes if node.running}
 
         before = running_pids()
-        plan = re.search(r'name="seen" value="(\w+)"', session.get(f"{path}node3/restart/"))
+        plan = re.search(r'name="fingerprint" value="(\w+)"', session.get(f"{path}node3/restart/"))
         assert plan is not None
-        session.post(f"{path}node3/restart/", seen=plan[1], reason="a test", typed="node3")
+        session.post(f"{path}node3/restart/", fingerprint=plan[1], reason="a test", typed="node3")
         until_ready(lambda: len(running_pids() - before) == 1, "a worker has restarted node3")
 
 

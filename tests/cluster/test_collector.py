@@ -127,11 +127,11 @@ def test_metrics_survive_collector_crash_and_have_gap_during_outage(
     # No data is recorded while all nodes are down.
     for name in cluster.running():
         cluster.kill(name)
-    metrics.wait("cluster", "", "answers", lambda value: value == 0)
+    metrics.wait("cluster", "", "reachable", lambda value: value == 0)
     down_at = time.time()
     time.sleep(1.0)  # Make the outage span a whole second.
     cluster.start()
-    recovered_at = metrics.wait("cluster", "", "answers", lambda value: value == 1)
+    recovered_at = metrics.wait("cluster", "", "reachable", lambda value: value == 1)
     metrics.wait("queue", "orders", "ready", lambda value: value == 50)
     history = metrics.wait_for_history(50.0, since=recovered_at)
     assert any(value is None for at, value in history.items() if down_at - 1 <= at <= recovered_at)

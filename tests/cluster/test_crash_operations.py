@@ -188,7 +188,7 @@ def assert_succeeded(stack: Stack, number: int, units: int | None = MESSAGE_COUN
     assert (row["lease"], row["leased_until"]) == ("", None)
     assert row["plan"]["lines"]
     assert row["step"]
-    (user,) = stack.rows("select username from people_user where id = ?", row["created_by_id"])
+    (user,) = stack.rows("select username from accounts_user where id = ?", row["created_by_id"])
     assert user["username"] == ADMIN[0]
     if units is not None:
         assert (row["finished_units"], row["total_units"]) == (units, units)
@@ -206,7 +206,9 @@ def accounts_for_all_messages(row: dict[str, Any], *, exactly: bool) -> bool:
     """Return whether a redrive or discard counted every message as either done or of unknown outcome."""
     result = row["result"]
     assert row["finished_units"] == result["done"]
-    return result["done"] + result["unseen"] == row["params"]["count"] and not (exactly and result["unseen"])
+    return result["done"] + result["not_found"] == row["params"]["count"] and not (
+        exactly and result["not_found"]
+    )
 
 
 def assert_all_present(received: list[tuple[int, dict[str, Any]]]) -> Counter[int]:
@@ -266,7 +268,7 @@ def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
         # Rate-limit both before they start, or they would finish before anything is killed.
         backup_id = stack.start_operation("backups/new/")
         stack.set_rate_limit(backup_id, 600_000)
-        form = {"what": "all", "prefix": prefix, "typed": "Local cluster"}
+        form = {"scope": "all", "prefix": prefix, "typed": "Local cluster"}
         restore = stack.start_operation(f"backups/of/{backup}/restore/", **form)
         stack.set_rate_limit(restore, RATE)
     watched = rng.choice([backup_id, restore])
@@ -274,7 +276,7 @@ def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     kill(stack, victim, BACKED_UP_QUEUE if watched == backup_id else f"{prefix}{BACKED_UP_QUEUE}")
 
     row = assert_succeeded(stack, backup_id, None)
-    assert row["result"]["gone"] == 0
+    assert row["result"]["removed_messages"] == 0
     name, messages = backup_created_by(stack, backup_id)
     assert messages[BACKED_UP_QUEUE] == MESSAGE_COUNT
     verify = stack.start_operation(f"backups/of/{name}/verify/")
@@ -316,7 +318,7 @@ def test_drill_and_recovery(stack: Stack, recovery_point: str) -> None:
 
     stack.cluster.wait_for(has_fault_started, "node3 is paused", WAIT_TIMEOUT_S)
     recovery = stack.start_operation(
-        "backups/archive/recover/", at=recovery_point, what="all", confirmed="yes"
+        "backups/archive/recover/", at=recovery_point, scope="all", confirmed="yes"
     )
     stack.cluster.wait_for(
         lambda: stack.operation(recovery)["state"] != "confirmed",

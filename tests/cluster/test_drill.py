@@ -137,10 +137,12 @@ def test_node_pause_drill_reports_affected_queues(cluster_with_queue: Cluster) -
     assert_drill_passed(result)
     assert cluster_with_queue.running() == cluster_with_queue.names
     (stage,) = result["stages"]
-    assert {probe["led_by"]: probe["touched"] for probe in stage["probes"]} == {
+    assert {probe["leader"]: probe["is_affected"] for probe in stage["probes"]} == {
         name: name == leader for name in cluster_with_queue.names
     }
-    assert result["elsewhere_ms"] == max(p["unavailable_ms"] for p in stage["probes"] if not p["touched"])
+    assert result["other_nodes_ms"] == max(
+        p["unavailable_ms"] for p in stage["probes"] if not p["is_affected"]
+    )
 
 
 def test_aborted_drill_resumes_node_and_deletes_probe_queues(cluster_with_queue: Cluster) -> None:

@@ -10,9 +10,13 @@ from django.test import Client
 
 def confirm(client: Client, url: str, form: dict[str, Any], **kwargs: Any) -> Any:
     """Request the plan for ``form``, then confirm that plan and return the response."""
-    preview = client.post(url, {**form, "look": "1"}, **kwargs)
-    plan_token = preview.context["seen"] if preview.context is not None and "seen" in preview.context else ""
-    return client.post(url, {"seen": plan_token, **form}, **kwargs)
+    preview = client.post(url, {**form, "dry_run": "1"}, **kwargs)
+    plan_token = (
+        preview.context["fingerprint"]
+        if preview.context is not None and "fingerprint" in preview.context
+        else ""
+    )
+    return client.post(url, {"fingerprint": plan_token, **form}, **kwargs)
 
 
 def risk_values(dialog: str) -> list[str]:

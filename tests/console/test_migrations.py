@@ -1,7 +1,8 @@
-"""Upgrading databases that were created before the migrations were squashed."""
+"""Databases from before the migration reset are refused, and their backups are converted."""
 
 from __future__ import annotations
 
+import json
 import os
 import sqlite3
 import subprocess
@@ -11,15 +12,44 @@ from pathlib import Path
 
 import pytest
 
+from brokers.backups.errors import BackupError
+from brokers.utils.encrypted_fields import decrypt, encrypt
+from mqconsole import pre_release_database
+from mqconsole.accounts.models import ProviderGrant
 from tests.timeouts import WAIT_TIMEOUT_S
 
-APP_LABELS = ("audit", "brokers", "monitoring", "people")
+READ_CONVERTED = """
+import json
+from django.core.management import call_command
+from brokers.models import Operation, SavedView
+from monitoring.alerts.builtin import is_edited
+from monitoring.models import Alert, Rule
+from mqconsole.accounts.models import User
+from mqconsole.audit import chain
+
+call_command("migrate", verbosity=0, skip_checks=True)
+redrive, drill = Operation.objects.order_by("pk")
+alert = Alert.objects.get()
+print(json.dumps({
+    "is_permitted": User.objects.get(username="ada").has_perm("accounts.change_user"),
+    "audit_problems": chain.verify().problems,
+    "redrive": [redrive.params["excluded"], redrive.outcome, redrive.result["dead_lettered_elsewhere"]],
+    "check": drill.result["verdict"]["checks"][0]["label"],
+    "alert": [alert.rule.metric, alert.rule.applied_defaults["metric"], alert.backlog, alert.affected["node1"]],
+    "rules": [rule.slug for rule in Rule.objects.all() if rule.slug.startswith("backup-un") or is_edited(rule)],
+    "view": SavedView.objects.get().query,
+}))
+"""
 
 
-def run_cli(home: Path, *args: str) -> subprocess.CompletedProcess[str]:
+def run_python(home: Path, code: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-c", "from mqconsole.cli import main; main()", *args],
-        env={"PATH": os.environ["PATH"], "MQ_HOME": str(home)},
+        [sys.executable, "-c", code],
+        env={
+            "PATH": os.environ["PATH"],
+            "MQ_HOME": str(home),
+            "DJANGO_SETTINGS_MODULE": "mqconsole.settings",
+        },
         cwd=next(path for path in Path(__file__).parents if (path / "manage.py").exists()),
         capture_output=True,
         text=True,
@@ -34,6 +64,7 @@ def read_schema(path: Path) -> set[tuple[object, ...]]:
         'SELECT t.name, k."from", k."table", k."to" FROM sqlite_master t, pragma_foreign_key_list(t.name) k',
         'SELECT t.name, i."unique", i.partial, (SELECT group_concat(name) FROM pragma_index_info(i.name)) '
         "FROM sqlite_master t, pragma_index_list(t.name) i",
+        "SELECT name FROM sqlite_master WHERE name LIKE 'one%'",
     )
     with closing(sqlite3.connect(path)) as database:
         return {row for query in queries for row in database.execute(query)}
@@ -46,47 +77,61 @@ def dump(path: Path) -> list[str]:
 
 @pytest.fixture
 def old_database(tmp_path: Path, pytestconfig: pytest.Config) -> Path:
-    """Create a database with the schema and the migration history from just before the squash."""
+    """Create a database like the one in a backup from just before the reset."""
     path = tmp_path / "console.sqlite3"
-    script = (pytestconfig.rootpath / "tests" / "data" / "before_squash.sql").read_text(encoding="utf-8")
+    script = (pytestconfig.rootpath / "tests" / "data" / "pre_release_database.sql").read_text(
+        encoding="utf-8"
+    )
     with closing(sqlite3.connect(path)) as database:
         database.executescript(script)
     return path
 
 
-def test_database_from_before_the_squash_upgrades(old_database: Path, migrated: Path) -> None:
-    result = run_cli(old_database.parent, "migrate", "--no-input")
-    assert result.returncode == 0, result.stderr
-    assert "_squashed_" not in result.stdout
-    assert "_initial" not in result.stdout
-    assert read_schema(old_database) == read_schema(migrated)
-    check = run_cli(old_database.parent, "manage", "makemigrations", "--check", "--dry-run", *APP_LABELS)
-    assert check.returncode == 0, check.stdout + check.stderr
-
-
-@pytest.mark.parametrize(
-    ("app_label", "name"),
-    [
-        ("brokers", "0025_backup_gaps"),
-        ("monitoring", "0014_affected_objects"),
-        ("people", "0006_grants_of_existing_users"),
-    ],
-)
-def test_older_database_is_rejected_unchanged(old_database: Path, app_label: str, name: str) -> None:
-    with closing(sqlite3.connect(old_database)) as database, database:
-        database.execute("DELETE FROM django_migrations WHERE app = ? AND name = ?", (app_label, name))
+@pytest.mark.parametrize("arguments", [["migrate", "--no-input"], ["manage", "ensure_admin"]])
+def test_database_is_refused_unchanged(old_database: Path, arguments: list[str]) -> None:
     before = dump(old_database)
-    result = run_cli(old_database.parent, "migrate", "--no-input")
+    code = f"import sys; from mqconsole.cli import main; sys.argv[1:] = {arguments}; main()"
+    result = run_python(old_database.parent, code)
     assert result.returncode == 1
-    assert f"too old for this version: migration {app_label}.{name}" in result.stderr
+    assert "console_database restore" in result.stderr
     assert "Traceback" not in result.stderr
     assert dump(old_database) == before
 
 
-def test_other_commands_explain_an_older_database(old_database: Path) -> None:
+def test_backup_is_converted(old_database: Path, migrated: Path) -> None:
+    pre_release_database.convert(old_database)
+    result = run_python(old_database.parent, f"import django; django.setup(){READ_CONVERTED}")
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == {
+        "is_permitted": True,
+        "audit_problems": [],
+        "redrive": [4, "died-again", {"came_back": 1}],  # a queue's name, which must not change
+        "check": "Lost",
+        "alert": ["reachable", "reachable", {"inflow": 2, "outflow": 1}, {"state": "firing", "started": 1}],
+        "rules": ["backup-unverified"],
+        "view": "no_consumers=1&q=unread",
+    }
+    assert read_schema(old_database) == read_schema(migrated)
+    converted = dump(old_database)
+    pre_release_database.convert(old_database)
+    assert dump(old_database) == converted
+
+
+def test_converted_tokens_can_be_decrypted(old_database: Path) -> None:
     with closing(sqlite3.connect(old_database)) as database, database:
-        database.execute("DELETE FROM django_migrations WHERE name = '0025_backup_gaps'")
-        database.execute("DROP TABLE people_user")
-    result = run_cli(old_database.parent, "manage", "ensure_admin")
-    assert "too old for this version" in result.stderr
-    assert "Traceback" not in result.stderr
+        database.execute(
+            "INSERT INTO people_providergrant (user_id, tokens, checked) VALUES (1, ?, datetime())",
+            [encrypt('{"refresh_token": "r"}', "people_providergrant.tokens")],
+        )
+    pre_release_database.convert(old_database)
+    table = ProviderGrant._meta.db_table
+    with closing(sqlite3.connect(old_database)) as database:
+        [(tokens,)] = database.execute("SELECT tokens FROM accounts_providergrant")
+    assert decrypt(tokens, f"{table}.tokens") == '{"refresh_token": "r"}'
+
+
+def test_older_backup_is_refused(old_database: Path) -> None:
+    with closing(sqlite3.connect(old_database)) as database, database:
+        database.execute("DELETE FROM django_migrations WHERE name = '0113_archive_coverage'")
+    with pytest.raises(BackupError, match=r"lacks migration brokers\.0113_archive_coverage"):
+        pre_release_database.convert(old_database)

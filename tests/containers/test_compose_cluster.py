@@ -155,14 +155,16 @@ def test_console_shows_the_nodes_and_creates_a_backup(deployment: Deployment, tr
 
         def submit(path: str, **form: str) -> requests.Response:
             url = f"http://localhost:8000{path}"
-            hidden = re.findall(r'name="(csrfmiddlewaretoken|seen)" value="([^"]*)"', browser.get(url).text)
+            hidden = re.findall(
+                r'name="(csrfmiddlewaretoken|fingerprint)" value="([^"]*)"', browser.get(url).text
+            )
             return browser.post(url, {**dict(hidden), **form})
 
         submit("/login/", username="admin", password=deployment.secret("admin-password")).raise_for_status()
         for port in (8000, 15673):
             page = f"http://localhost:{port}/clusters/local/nodes/"
             assert set(re.findall(r"/clusters/local/nodes/(node\d)/", browser.get(page).text)) == set(NODES)
-        submit("/clusters/local/backups/new/", what="all").raise_for_status()
+        submit("/clusters/local/backups/new/", scope="all").raise_for_status()
 
     def complete_backups() -> list[Any]:
         listing = deployment.container("console").exec("mqconsole", "backup", "list", "--json").stdout

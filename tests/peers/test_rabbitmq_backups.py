@@ -41,7 +41,7 @@ def test_restore_lists_and_recreates_deleted_definitions(row: Cluster, cluster: 
     assert "since" in new
     with pytest.raises(NotFound):
         cluster.queue("/", "lost")
-    assert run_to_success(restoring).result["made"] == 1
+    assert run_to_success(restoring).result["created"] == 1
     assert cluster.queue("/", "lost").arguments == {"x-max-length": 5, "x-queue-type": "quorum"}
     for name in ("lost", "stays", "since"):
         topology.delete_queue(("/", name))

@@ -19,7 +19,7 @@ def redrive(
     cluster: Cluster,
     key: QueueKey,
     chosen: MessageSelector,
-    unsure: bool = False,
+    is_possible_duplicate: bool = False,
     switch_process: bool = False,
 ) -> list[BatchResult]:
     """Run a whole redrive in batches of seven. With ``switch_process``, no state is kept between batches."""
@@ -27,7 +27,14 @@ def redrive(
     while True:
         dead_letters = cluster.dead_letters() if switch_process else dead_letters
         done = dead_letters.redrive(
-            key, "run", chosen, position, 7, RedriveTarget(), watch=0, is_possible_duplicate=unsure
+            key,
+            "run",
+            chosen,
+            position,
+            7,
+            RedriveTarget(),
+            watch=0,
+            is_possible_duplicate=is_possible_duplicate,
         )
         batches.append(done)
         if done.next_position is None:
@@ -93,7 +100,7 @@ def test_console_crash_during_a_batch_loses_no_message(
         patched.setattr(QueueReader, "settle", crash)
         with pytest.raises(ClusterUnavailable, match="dead"):
             redrive(cluster, key, MessageSelector(grouping.end))
-    batches = redrive(cluster, key, MessageSelector(grouping.end), unsure=True)
+    batches = redrive(cluster, key, MessageSelector(grouping.end), is_possible_duplicate=True)
     kept = sum((Counter(batch.skipped) for batch in batches), Counter())
     assert kept == {f"skipped because the source queue {programs.mail!r} was deleted": DEAD_LETTER_COUNT // 2}
     arrived = programs.take(programs.orders)

@@ -165,7 +165,7 @@ def test_an_import_lists_missing_and_different_items_separately(broker: Broker) 
         "binding 'shop' → queue 'nowhere'",
     )
     assert [item for item in missing if f"Not created: {item}" not in output] == []
-    assert (len(result["missing"]), result["made"], len(result["problems"])) == (
+    assert (len(result["missing"]), result["created"], len(result["problems"])) == (
         len(missing),
         4,
         len(missing) + 2,
@@ -198,7 +198,9 @@ def test_a_supported_import_is_done_and_can_be_repeated(broker: Broker) -> None:
     name = import_definitions(broker.row, json.dumps(document).encode()).name
     for created in (8, 0):
         operation = broker.restore(backup=name, definitions=True)
-        assert (operation.state, operation.result["made"]) == (Operation.State.DONE, created), operation.step
+        assert (operation.state, operation.result["created"]) == (Operation.State.DONE, created), (
+            operation.step
+        )
 
 
 def test_restoring_one_queue_creates_only_what_it_needs(broker: Broker) -> None:
@@ -209,11 +211,11 @@ def test_restoring_one_queue_creates_only_what_it_needs(broker: Broker) -> None:
     topology.delete_exchange(broker.vhost, "other")
     params = {"backup": name, "definitions": True, "queues": [[broker.vhost, "orders"]]}
     operation = broker.restore(**params)
-    assert (operation.state, operation.result["made"], operation.result["written"]) == ("done", 2, COUNT)
+    assert (operation.state, operation.result["created"], operation.result["written"]) == ("done", 2, COUNT)
     assert "other" not in broker.names("queues") | broker.names("exchanges")
     # The backup itself is of one queue, so a restore of all of it does not touch other definitions either.
-    assert broker.restore(backup=name, definitions=True).result["made"] == 0
-    assert broker.restore(**params, all_definitions=True).result["made"] == 2
+    assert broker.restore(backup=name, definitions=True).result["created"] == 0
+    assert broker.restore(**params, all_definitions=True).result["created"] == 2
 
 
 def test_a_limit_refuses_the_restore_and_an_accepted_loss_is_counted(broker: Broker) -> None:

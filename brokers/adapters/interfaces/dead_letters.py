@@ -121,7 +121,7 @@ class BatchResult:
     count: int
     skipped: Mapping[str, int] = field(default_factory=dict)
     originals: Sequence[Message] = ()
-    came_back: int = 0
+    dead_lettered_again: int = 0
     """The number of redriven messages that were dead-lettered again since the previous check."""
     watched_position: int = -1
     reachable_queues: tuple[str, ...] = ()

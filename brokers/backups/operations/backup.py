@@ -209,7 +209,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             "messages": backup.messages,
             "bytes": backup.size,
             "stored": backup.stored,
-            "gone": backup.removed_messages,
+            "removed_messages": backup.removed_messages,
             "converted": sum(backup.queues.values_list("converted", flat=True)),
             "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
             **partial_fields([SkippedQueue(**row) for row in backup.unavailable]),
@@ -227,12 +227,12 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             "size": size(result["bytes"]),
             "stored": size(result["stored"]),
         }
-        if result["gone"]:
+        if result["removed_messages"]:
             text += " " + ngettext(
                 "%(count)s message was settled and removed before it could be read.",
                 "%(count)s messages were settled and removed before they could be read.",
-                result["gone"],
-            ) % {"count": f"{result['gone']:,}"}
+                result["removed_messages"],
+            ) % {"count": f"{result['removed_messages']:,}"}
         if result.get("converted"):
             text += " " + _("Note: %s") % conversion_notice(result["converted"])
         return text

@@ -143,11 +143,11 @@ class Restore(MessageTransfer[RestoreParameters]):
                     "Restore without the definitions, or ask an administrator."
                 )
             )
-        return Plan(lines, tuple(warnings), params=params.replace(lets_in=grants_access), risks=risks)
+        return Plan(lines, tuple(warnings), params=params.replace(grants_access=grants_access), risks=risks)
 
     def extra_access(self, row: models.Cluster, params: RestoreParameters) -> Iterator[Access]:
         yield Access(reads=(owner_of_backup(row, params.backup),))
-        if params.lets_in:
+        if params.grants_access:
             yield ADMINISTERS_CLUSTER
 
     def transfers(
@@ -192,11 +192,11 @@ class Restore(MessageTransfer[RestoreParameters]):
             cursor["before"] = scope.definitions().before_import()
             yield Step(dict(cursor), 0, total, 0, gettext("creating definitions"))
         if "counts" not in cursor:
-            reasons = scope.definitions().create(grants_access=job.params.lets_in)
+            reasons = scope.definitions().create(grants_access=job.params.grants_access)
             after = scope.definitions()
             missing = after.missing(reasons)
             cursor["definitions"] = {
-                "made": max(0, cursor["before"]["absent"] - len(missing)),
+                "created": max(0, cursor["before"]["absent"] - len(missing)),
                 "missing": missing,
             }
             cursor["counts"] = counts_before(cluster, scope.targets, after.cluster[1], missing)
@@ -242,7 +242,7 @@ class Restore(MessageTransfer[RestoreParameters]):
         return {
             "written": cursor.get("written", 0),
             "refused": cursor.get("refused", 0),
-            "made": definitions.get("made", 0),
+            "created": definitions.get("created", 0),
             "missing": definitions.get("missing", {}),
             "incomplete": before.get("incomplete", []),
             "conflicts": before.get("conflicts", []),
@@ -270,7 +270,7 @@ class Restore(MessageTransfer[RestoreParameters]):
     def summary(self, result: Mapping[str, Any]) -> str:
         text = gettext("Restored %(written)s and created %(created)s.") % {
             "written": plurals.messages(result["written"]),
-            "created": plurals.definitions(result["made"]),
+            "created": plurals.definitions(result["created"]),
         }
         if result["refused"]:
             text += " " + ngettext(

@@ -51,7 +51,7 @@ class RestoreParameters(TransferParameters):
     names: Internal[list[list[str]]] = Field(
         default=[], description="Renamings, each as kind, virtual host, old name and new name."
     )
-    lets_in: Internal[bool] = Field(
+    grants_access: Internal[bool] = Field(
         default=False, description="True if the restore creates users or permissions."
     )
 

@@ -65,7 +65,7 @@ class NewBackupView(OperationView):
 
     def clean_queues(self, form: QueryDict) -> Selection:
         """Return the selected queues. Raises ``ValueError`` if a selection is required but empty."""
-        scope = form.get("what", "all")
+        scope = form.get("scope", "all")
         if scope == "none":
             return []
         if scope != "some":
@@ -92,7 +92,7 @@ class NewBackupView(OperationView):
         ]
         return {
             "choices": SCOPE_CHOICES,
-            "what": form.get("what", "all"),
+            "scope": form.get("scope", "all"),
             "queues": [
                 (
                     field,
@@ -162,7 +162,7 @@ class RecoveryPointForm(forms.Form):
     at = forms.DateTimeField(
         error_messages={**INVALID_TIME_ERRORS, "required": gettext_lazy("Choose a point in time.")},
     )
-    what = forms.ChoiceField(
+    scope = forms.ChoiceField(
         choices=[("all", gettext_lazy("all queues")), ("some", gettext_lazy("selected queues"))],
         initial="all",
     )
@@ -176,7 +176,7 @@ class RecoveryPointForm(forms.Form):
     def selection(self) -> list[list[str]] | None:
         """Return the selected queue keys as operation parameters, or None for all queues."""
         data = cleaned_data(self)
-        if data["what"] == "all":
+        if data["scope"] == "all":
             return None
         return [list(track.key) for track in self.tracks if track.group in data["queues"]]
 
@@ -238,7 +238,7 @@ class RecoverView(OperationView):
             at = min(max(time_form.cleaned_data.get("at", latest), earliest), latest)
             tracks = archived.point_at(_recovery_timestamp(archived, at, latest)).queues[:MAX_QUEUES_SHOWN]
             self.recovery_form = RecoveryPointForm(
-                tracks, form if "at" in form else None, initial={"what": "all"}
+                tracks, form if "at" in form else None, initial={"scope": "all"}
             )
         return self.recovery_form
 

@@ -135,7 +135,7 @@ class RestoreForm(forms.Form):
 
     definitions = forms.BooleanField(required=False, initial=True)
     all_definitions = forms.BooleanField(required=False)
-    what = forms.ChoiceField(choices=list(SCOPE_CHOICES.items()))
+    scope = forms.ChoiceField(choices=list(SCOPE_CHOICES.items()))
     queues = forms.TypedMultipleChoiceField(required=False, coerce=int)
     prefix = forms.CharField(required=False, max_length=100, strip=False)
     names = forms.CharField(required=False, max_length=100_000)
@@ -162,7 +162,7 @@ class RestoreView(BackupOperationView):
     title = gettext_lazy("Restore %s")
     fields_template = "backups/_restore_fields.html"
     has_live_preview = True
-    submission_inputs = ("what",)
+    submission_inputs = ("scope",)
     verbatim_inputs = ("prefix",)
     restore_form: RestoreForm | None = None
     """The parsed form, cached for the request."""
@@ -176,17 +176,17 @@ class RestoreView(BackupOperationView):
             is_partial = 0 < len(missing) < len(rows)
             initial = {
                 "definitions": True,
-                "what": "some" if is_partial else "all",
+                "scope": "some" if is_partial else "all",
                 "queues": missing if is_partial else [],
             }
-            self.restore_form = RestoreForm(self.backup, form if "what" in form else None, initial=initial)
+            self.restore_form = RestoreForm(self.backup, form if "scope" in form else None, initial=initial)
         return self.restore_form
 
     def clean_queues(self, form: QueryDict) -> list[list[str]] | None:
         restore_form = self.form(form)
         data = cleaned_data(restore_form)
         selected_queues = [list(restore_form.rows[number].key) for number in data["queues"]]
-        return {"all": None, "none": []}.get(data["what"], selected_queues)
+        return {"all": None, "none": []}.get(data["scope"], selected_queues)
 
     def clean_names(self, form: QueryDict) -> Any:
         return cleaned_data(self.form(form))["names"]

@@ -187,7 +187,7 @@ class OverviewPage(Page):
                 )
             )
             query = urlencode({"delivery": delivery})
-            resume_url = f"{self._url('queues-resume')}?{urlencode({'all': 1, 'fit': query})}"
+            resume_url = f"{self._url('queues-resume')}?{urlencode({'all': 1, 'filters': query})}"
             remedies = (
                 SuggestedAction(_("View queues"), f"{self._url('queues')}?{query}"),
                 SuggestedAction(_("Resume…"), resume_url, is_operation=True),

@@ -75,7 +75,9 @@ class Command(ClusterCommand):
         verdict = operation.result.get("verdict")
         if verdict is not None and not verdict["met"]:
             missed = [check for check in verdict["checks"] if not check["met"]]
-            details = "; ".join(f"{check['what']}: {check['found']} ({check['limit']})" for check in missed)
+            details = "; ".join(
+                f"{check['label']}: {check['measured']} ({check['limit']})" for check in missed
+            )
             raise CommandError(f"The objective was missed. {details}")
 
 

@@ -225,7 +225,7 @@ def record_download(operation: models.Operation) -> None:
     """Record in the audit log that the file of the export ``operation`` was downloaded."""
     action_performed.send(
         models.Operation,
-        kind="exports.taken",
+        kind="exports.downloaded",
         subject=operation.target,
         cluster=operation.cluster.slug,
         operation=operation.pk,

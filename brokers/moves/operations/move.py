@@ -149,8 +149,8 @@ def _planned_sources(link: ShovelLink, params: MoveParameters, names: Sequence[s
 class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
     """Moves one queue to another cluster.
 
-    The plan sets ``move``, the ID in the names of all temporary resources, and ``inward``, which is true if
-    the shovel runs in the destination cluster.
+    The plan sets ``move``, the ID in the names of all temporary resources, and ``runs_in_destination``,
+    which is true if the shovel runs in the destination cluster.
     """
 
     name: ClassVar[str] = "move-queue"
@@ -180,7 +180,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
             conflicting_move(row, queue.vhost, queue.name)
             or conflicting_move(other, resolved.to_vhost, queue.name)
         )
-        resolved = resolved.replace(inward=choose_shovel_cluster(row, other) is other)
+        resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
         if resolved.to_vhost not in [vhost.name for vhost in target_cluster.administration().vhosts()]:
             reason = _("%(cluster)s has no virtual host %(vhost)s. Create it first.")
             raise PreconditionFailed(reason % {"cluster": other.name, "vhost": resolved.to_vhost})
@@ -193,8 +193,8 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         values = {
             "messages": plurals.messages(queue.messages or 0),
             "time": estimate_duration(queue.messages or 0),
-            "shovel_cluster": other.name if resolved.inward else row.name,
-            "other": row.name if resolved.inward else other.name,
+            "shovel_cluster": other.name if resolved.runs_in_destination else row.name,
+            "other": row.name if resolved.runs_in_destination else other.name,
             "addresses": ", ".join(link.addresses()),
             "cluster": other.name,
         }
@@ -288,7 +288,7 @@ class MoveVHost(Move[MoveParameters]):
         refuse_if(conflicting_move(row, vhost) or conflicting_move(other, vhost))
         if vhost not in [item.name for item in cluster.administration().vhosts()]:
             raise NotFound(_("Virtual host %s does not exist.") % vhost)
-        resolved = resolved.replace(inward=choose_shovel_cluster(row, other) is other)
+        resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
         link = ShovelLink(cluster, other, resolved)
         queues = _queues(cluster, vhost)
         moving = [queue for queue in queues if not move_refusal(queue)]
@@ -314,8 +314,8 @@ class MoveVHost(Move[MoveParameters]):
             "queues": plurals.queues(len(moving)),
             "messages": plurals.messages(messages),
             "time": estimate_duration(messages),
-            "shovel_cluster": other.name if link.inward else row.name,
-            "other": row.name if link.inward else other.name,
+            "shovel_cluster": other.name if link.runs_in_destination else row.name,
+            "other": row.name if link.runs_in_destination else other.name,
             "addresses": ", ".join(link.addresses()),
             "idle_seconds": IDLE_PERIOD_S,
         }
@@ -408,7 +408,7 @@ class MoveVHost(Move[MoveParameters]):
                 text = _("No message was moved, because the destination rejected these definitions: %s")
                 raise RequestRejected(text % "; ".join(cursor["conflicts"]))
             queues = find_queues(cluster, link.source_vhost, job.params.names)
-            cursor["most"] = sum(queue.messages or 0 for queue in queues)
+            cursor["max_backlog"] = sum(queue.messages or 0 for queue in queues)
             yield Step(dict(cursor), note=_("imported the definitions"))
         cursor = yield from MoveRun(link, job.params, cursor).steps()
         return {**self.partial_result(cursor), "cluster": link.target_name, "baselines": cursor["baselines"]}

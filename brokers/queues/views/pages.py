@@ -97,10 +97,10 @@ TABLE: Final = Table[Queue](
 PRESET_VIEWS: Final[tuple[tuple[str | Promise, dict[str, str]], ...]] = (
     (gettext_lazy("All"), {}),
     (gettext_lazy("Backlog"), {"backlog": "1", "sort": "-messages"}),
-    (gettext_lazy("Backlog without consumers"), {"unread": "1", "backlog": "1", "sort": "-messages"}),
+    (gettext_lazy("Backlog without consumers"), {"no_consumers": "1", "backlog": "1", "sort": "-messages"}),
     (
         gettext_lazy("Dead letters"),
-        {"died": "1", "columns": "name.state.ready.trend.dead.consumers.policy", "sort": "-dead"},
+        {"dead_lettered": "1", "columns": "name.state.ready.trend.dead.consumers.policy", "sort": "-dead"},
     ),
     (gettext_lazy("Lagging replicas"), {"behind": "1", "sort": "-lag"}),
     (

@@ -62,7 +62,7 @@ class DeclareExchangeView(FormOperationView):
         return type_
 
     def clean_durable(self, form: QueryDict) -> bool:
-        return form.get("kept") != "memory"
+        return not form.get("transient")
 
     def clean_arguments(self, form: QueryDict) -> dict[str, Any]:
         arguments = parse_json_object(form.get("more", ""), _("Arguments"))

@@ -72,7 +72,7 @@ class ReleaseDelayedView(ExchangeOperationView):
 
     def clean_positions(self, form: QueryDict) -> list[int] | None:
         positions, _groups = parse_selection(form)
-        if positions is None and "chosen" in form:
+        if positions is None and "selected" in form:
             raise ValueError(_("Select at least one message."))
         return positions
 

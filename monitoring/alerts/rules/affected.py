@@ -22,8 +22,8 @@ def track(alert: Alert, rule: Rule, failing: Collection[str], now: float) -> tup
     lifecycles = {name: AlertLifecycle(**fields) for name, fields in alert.affected.items()}
     if failing and not alert.notified and alert.state != Alert.State.ACKNOWLEDGED:
         # The alert's first notification is still to come, and will name all of them.
-        began = {name: lifecycle.began for name, lifecycle in lifecycles.items()}
-        return {name: asdict(AlertLifecycle("firing", began.get(name, now))) for name in failing}, False
+        started = {name: lifecycle.started for name, lifecycle in lifecycles.items()}
+        return {name: asdict(AlertLifecycle("firing", started.get(name, now))) for name in failing}, False
     is_muted = alert.silenced or alert.cause_id is not None
     affected, has_new_failure = {}, False
     for name in {*lifecycles, *failing}:
@@ -38,7 +38,7 @@ def track(alert: Alert, rule: Rule, failing: Collection[str], now: float) -> tup
             continue
         if after.is_firing and not (before and before.is_firing):
             if is_muted:  # It is reported when the silence or the cause has ended.
-                after = AlertLifecycle("pending", after.began)
+                after = AlertLifecycle("pending", after.started)
             else:
                 has_new_failure = True
         affected[name] = asdict(after)
@@ -48,4 +48,4 @@ def track(alert: Alert, rule: Rule, failing: Collection[str], now: float) -> tup
 def names_of(affected: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Return the failing objects, newest first. If all have recovered, return the last ones that failed."""
     failing = [name for name, lifecycle in affected.items() if lifecycle["clear_since"] is None]
-    return sorted(failing or affected, key=lambda name: (-affected[name]["began"], name))
+    return sorted(failing or affected, key=lambda name: (-affected[name]["started"], name))

@@ -15,20 +15,20 @@ FORECAST_HORIZON_S: Final = 86_400.0
 class Backlog(TypedDict, total=False):
     """An analysis of why a queue is growing. Unknown values are omitted. The keys are stored in the database.
 
-    ``came`` and ``taken`` are the inflow and outflow in messages per second.
+    Rates are in messages per second.
     """
 
-    came: float
-    taken: float
+    inflow: float
+    outflow: float
     consumers: int
-    each: float
+    processing_time_s: float
     """The processing time per message and consumer, in seconds."""
-    needed: int
+    consumers_needed: int
     """The number of additional consumers needed to match the inflow."""
     ready: int
     wait: float
     """The estimated wait time of a new message, in seconds."""
-    full: float
+    full_at: float
     """The Unix time at which the queue will reach its length limit."""
 
 
@@ -36,12 +36,12 @@ def analyze_backlog(values: Mapping[str, float], growth: float, at: float) -> Ba
     """Analyze a queue with the metrics ``values`` at time ``at``, growing by ``growth`` per second."""
     ready, wait = values.get("ready", 0.0), values.get("wait", MAX_WAIT_S)
     consume_rate = ready / wait if 0 < wait < MAX_WAIT_S else 0.0
-    analysis = Backlog(came=growth + consume_rate, taken=consume_rate, ready=int(ready))
+    analysis = Backlog(inflow=growth + consume_rate, outflow=consume_rate, ready=int(ready))
     if "consumers" in values:
         analysis["consumers"] = consumers = int(values["consumers"])
         if consume_rate and consumers:
-            analysis["each"] = consumers / consume_rate
-            analysis["needed"] = max(1, math.ceil(round(growth * consumers / consume_rate, 1)))
+            analysis["processing_time_s"] = consumers / consume_rate
+            analysis["consumers_needed"] = max(1, math.ceil(round(growth * consumers / consume_rate, 1)))
     if consume_rate:
         analysis["wait"] = wait
     limit_ratio = values.get("limit_share", 0.0)
@@ -50,5 +50,5 @@ def analyze_backlog(values: Mapping[str, float], growth: float, at: float) -> Ba
         and growth > 0
         and (time_left_s := ready * (1 / limit_ratio - 1) / growth) < FORECAST_HORIZON_S
     ):
-        analysis["full"] = at + time_left_s
+        analysis["full_at"] = at + time_left_s
     return analysis

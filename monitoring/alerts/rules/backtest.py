@@ -32,7 +32,7 @@ class SimulatedAlert:
     """
 
     subject: str
-    began: float
+    started: float
     fired: float
     resolved: float | None = None
     value: float | None = None
@@ -64,7 +64,7 @@ def backtest(
     """Return the alerts that ``rule`` would have raised since ``start``, in firing order.
 
     ``series`` maps subject -> metric -> points, all with the same timestamps. Points before ``start`` fill
-    the window of the first evaluations. ``reachability`` is the cluster's ``answers`` metric at those
+    the window of the first evaluations. ``reachability`` is the cluster's ``reachable`` metric at those
     timestamps: missing data does not count as absence while the cluster was unreachable.
     """
     alerts: list[SimulatedAlert] = []
@@ -108,7 +108,7 @@ def _backtest_subject(
         if lifecycle is None:
             continue
         if lifecycle.is_firing and current is None:
-            current = SimulatedAlert(subject, lifecycle.began, at, None, value)
+            current = SimulatedAlert(subject, lifecycle.started, at, None, value)
             previous_firings.append(at)
         if current is not None:
             current = replace(current, value=_more_extreme(rule, current.value, value))

@@ -24,7 +24,7 @@ PAUSE_METRICS: Final = ("paused", "breaker_open")
 """Flags of a queue that withholds its messages on purpose."""
 
 _KNOWN_WITHOUT_LEADER: Final = (
-    "led",
+    "has_leader",
     "quorum",
     "replicas_missing",
     "replica_lag",
@@ -33,10 +33,10 @@ _KNOWN_WITHOUT_LEADER: Final = (
 )
 """Metrics that are valid for a queue without a leader."""
 _KNOWN_WHEN_UNREACHABLE: Final = (
-    "answers",
+    "reachable",
     "backup_age",
     "backup_overdue",
-    "backup_unproven",
+    "backup_unverified",
     "backups_damaged",
     "archive_lag",
 )
@@ -59,12 +59,12 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
         if metric in _KNOWN_WITHOUT_LEADER:
             return True
         is_absent_by_design = metric in _OPTIONAL[kind] and ("depth" in values or "ready" in values)
-        return values.get("led", 1.0) > 0 and (metric in values or is_absent_by_design)
+        return values.get("has_leader", 1.0) > 0 and (metric in values or is_absent_by_design)
     if kind == "node":
         is_available = values.get("up", 1.0) > 0 or metric in ("up", "data_loss")
     elif kind == "cluster":
         is_available = (
-            values.get("answers", 1.0) > 0 or metric in _KNOWN_WHEN_UNREACHABLE
+            values.get("reachable", 1.0) > 0 or metric in _KNOWN_WHEN_UNREACHABLE
         ) and not is_lower_bound(values, metric)
     else:
         return True

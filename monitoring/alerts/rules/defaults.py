@@ -58,14 +58,14 @@ _BUILTIN_RULES: Final = (
         message=_("The cluster has no quorum: no messages are confirmed or delivered."),
     ),
     _builtin(
-        "cluster-unreachable", "cluster", "answers", comparison="below", threshold=1, duration=1,
+        "cluster-unreachable", "cluster", "reachable", comparison="below", threshold=1, duration=1,
         keep_firing=5, severity="critical", name=_("Cluster unreachable"),
         description=_("The console cannot reach any node, so the state of nodes and queues is "
             "unknown."),
         message=_("The cluster is unreachable."),
     ),
     _builtin(
-        "queue-without-leader", "queue", "led", comparison="below", threshold=1, duration=3,
+        "queue-without-leader", "queue", "has_leader", comparison="below", threshold=1, duration=3,
         keep_firing=5, severity="critical", name=_("Queue without leader"),
         description=_("A queue cannot accept or deliver messages until it has a leader."),
         message=_("{subject} has no leader and cannot accept or deliver messages."),
@@ -196,7 +196,7 @@ _BUILTIN_RULES: Final = (
         message=_("The scheduled backup is {value} overdue."),
     ),
     _builtin(
-        "backup-unproven", "cluster", "backup_unproven", threshold=14 * DAY, name=_("Backup not verified"),
+        "backup-unverified", "cluster", "backup_unverified", threshold=14 * DAY, name=_("Backup not verified"),
         description=_("No backup has been verified by a test restore for two weeks. An unverified backup may "
             "not be restorable."),
         message=_("No backup has been verified for {value}."),
@@ -274,42 +274,42 @@ _BUILTIN_RULES: Final = (
         message=_("The clock of {subject} is off by {value}."),
     ),
     _builtin(
-        "beat-silent", "console", "silent", scope="beat", threshold=30, severity="critical",
+        "beat-silent", "console", "heartbeat_age", scope="beat", threshold=30, severity="critical",
         keep_firing=5, name=_("Celery beat not running"),
         description=_("Celery beat is not running, so periodic tasks do not start. The watcher evaluates "
             "alert rules in the meantime."),
         message=_("Celery beat has sent no heartbeat for {value}."),
     ),
     _builtin(
-        "worker-silent", "console", "silent", scope="worker", threshold=30, severity="critical",
+        "worker-silent", "console", "heartbeat_age", scope="worker", threshold=30, severity="critical",
         keep_firing=5, name=_("Celery worker not running"),
         description=_("No Celery worker is connected, so operations and backups are delayed. The watcher "
             "evaluates alert rules in the meantime."),
         message=_("No Celery worker has sent a heartbeat for {value}."),
     ),
     _builtin(
-        "checks-silent", "console", "silent", scope="checks", threshold=60, keep_firing=5,
+        "checks-silent", "console", "heartbeat_age", scope="checks", threshold=60, keep_firing=5,
         name=_("Celery not evaluating alert rules"),
         description=_("Celery is not evaluating alert rules. The watcher evaluates them in the "
             "meantime."),
         message=_("Celery has not evaluated alert rules for {value}."),
     ),
     _builtin(
-        "watcher-silent", "console", "silent", scope="watcher", threshold=60, keep_firing=5,
+        "watcher-silent", "console", "heartbeat_age", scope="watcher", threshold=60, keep_firing=5,
         name=_("Watcher not running"),
         description=_("The watcher is not running. If Celery also fails, alert rules will not be "
             "evaluated."),
         message=_("The watcher has sent no heartbeat for {value}."),
     ),
     _builtin(
-        "collector-silent", "console", "silent", scope="collector", threshold=30, keep_firing=5,
+        "collector-silent", "console", "heartbeat_age", scope="collector", threshold=30, keep_firing=5,
         name=_("Collector not running"),
         description=_("The collector is not writing metrics. Charts have a gap, and rate and forecast rules "
             "have no new data."),
         message=_("The collector has sent no heartbeat for {value}."),
     ),
     _builtin(
-        "notifications-stuck", "console", "silent", scope="notifications", threshold=2 * MINUTE,
+        "notifications-stuck", "console", "heartbeat_age", scope="notifications", threshold=2 * MINUTE,
         severity="critical", name=_("Notifications not delivered"),
         description=_("A notification has not been delivered. Its channel is failing, or no service is "
             "sending notifications."),

@@ -17,9 +17,15 @@ Also the maximum time between a node failure and an election problem that is att
 """
 
 _REPLICA_METRICS: Final = ("replicas_missing", "replica_lag", "replica_lag_bytes", "replica_lag_seconds")
-_MEMBERSHIP_METRICS: Final = (*_REPLICA_METRICS, "led", "quorum", "queues_stuck", "nodes_running")
+_MEMBERSHIP_METRICS: Final = (
+    *_REPLICA_METRICS,
+    "has_leader",
+    "quorum",
+    "queues_without_leader",
+    "nodes_running",
+)
 """Metrics that a missing node affects."""
-_ELECTION_METRICS: Final = ("led", "quorum")
+_ELECTION_METRICS: Final = ("has_leader", "quorum")
 """Metrics that a node failure affects only immediately: either an election follows or the quorum is lost."""
 _STALL_METRICS: Final = (
     "oldest_age",
@@ -50,7 +56,7 @@ class GroupMember:
     metric: str
     rule_kind: str = "threshold"
     is_home: bool = False
-    began: float = 0.0
+    started: float = 0.0
     ended: float | None = None
 
 
@@ -66,7 +72,7 @@ def find_causes(members: Sequence[GroupMember], now: float) -> dict[int, int]:
         and (member.ended is None or abs(now - member.ended) < CAUSE_GRACE_S)
     ]
     candidates.sort(
-        key=lambda member: (_cause_rank(member), member.ended is not None, member.began, member.key)
+        key=lambda member: (_cause_rank(member), member.ended is not None, member.started, member.key)
     )
     by_cluster: dict[int, list[GroupMember]] = {}
     for member in candidates:
@@ -90,13 +96,13 @@ def _cause_rank(member: GroupMember) -> int | None:
 
 
 _CAUSE_RANKS: Final[Mapping[tuple[str, str], int]] = {
-    ("cluster", "answers"): 0,
+    ("cluster", "reachable"): 0,
     ("cluster", "quorum"): 1,
     ("node", "up"): 2,
     ("node", "memory_share"): 3,
     ("node", "disk_left_share"): 3,
-    ("console", "silent"): 4,
-    ("queue", "led"): 5,
+    ("console", "heartbeat_age"): 4,
+    ("queue", "has_leader"): 5,
     ("queue", "redeliver_share"): 6,
     ("queue", "ready"): 7,
 }
@@ -109,26 +115,26 @@ def explains(cause: GroupMember, effect: GroupMember) -> bool:
     if rank is None or (effect_rank is not None and effect_rank < rank):
         return False
     match cause.subject_kind, cause.metric:
-        case "cluster", "answers":
+        case "cluster", "reachable":
             return (
                 _depends_on_home_cluster(effect)
                 if effect.subject_kind == "console"
-                else effect.metric != "answers"
+                else effect.metric != "reachable"
             )
         case "cluster", "quorum":
             if effect.subject_kind == "console":
                 return _depends_on_home_cluster(effect)
             return effect.subject_kind == "queue" or (
                 effect.subject_kind == "cluster"
-                and effect.metric not in ("answers", "quorum", "partitioned_nodes")
+                and effect.metric not in ("reachable", "quorum", "partitioned_nodes")
             )
         case "node", "up":
             if effect.subject_kind == "node":
                 return effect.subject == cause.subject and effect.metric not in ("up", "data_loss")
-            if effect.metric in _ELECTION_METRICS and abs(effect.began - cause.began) >= CAUSE_GRACE_S:
+            if effect.metric in _ELECTION_METRICS and abs(effect.started - cause.started) >= CAUSE_GRACE_S:
                 return False
             return effect.subject_kind in ("queue", "cluster") and effect.metric in _MEMBERSHIP_METRICS
-        case "console", "silent":
+        case "console", "heartbeat_age":
             return _is_caused_by_service(cause.subject, effect)
         case "node", "memory_share" | "disk_left_share" if effect.subject_kind == "console":
             return _depends_on_home_cluster(
@@ -136,7 +142,7 @@ def explains(cause: GroupMember, effect: GroupMember) -> bool:
             )  # A resource alarm blocks all publishers, including Celery.
         case "node", "disk_left_share":
             return effect.subject == cause.subject and effect.metric == "disk_free"
-        case "queue", "led":
+        case "queue", "has_leader":
             return (
                 effect.subject_kind == "queue"
                 and effect.subject == cause.subject

@@ -31,11 +31,11 @@ FLAP_RECOVERY_S: Final = 600.0
 class AlertLifecycle:
     """The state of an alert and its Unix timestamps.
 
-    ``began`` is when the condition became true, and ``clear_since`` is when it became false.
+    ``started`` is when the condition became true, and ``clear_since`` is when it became false.
     """
 
     state: State
-    began: float
+    started: float
     fired: float | None = None
     clear_since: float | None = None
     flapping: bool = False
@@ -70,9 +70,9 @@ def advance(
         lifecycle = AlertLifecycle("pending", now)
     if lifecycle.is_firing:
         return replace(lifecycle, clear_since=None)
-    if lifecycle.began > now:
-        lifecycle = replace(lifecycle, began=now)
-    if now - lifecycle.began < rule.duration:
+    if lifecycle.started > now:
+        lifecycle = replace(lifecycle, started=now)
+    if now - lifecycle.started < rule.duration:
         return lifecycle
     recent = sum(1 for at in previous_firings if now - FLAP_WINDOW_S <= at <= now)
     return replace(lifecycle, state="firing", fired=now, flapping=recent + 1 >= FLAP_COUNT)
@@ -92,4 +92,4 @@ def _advance_cleared(
 
 def firing_time(lifecycle: AlertLifecycle, rule: Rule) -> float | None:
     """Return when a pending alert will fire if its condition stays true, or None if not pending."""
-    return lifecycle.began + rule.duration if lifecycle.state == "pending" else None
+    return lifecycle.started + rule.duration if lifecycle.state == "pending" else None

@@ -20,7 +20,7 @@ from monitoring.models import Alert, Rule
 from monitoring.models.alerts import Severity, SubjectKind
 
 COLUMNS: Final = (
-    "id", "rule", "severity", "state", "kind", "subject", "text", "began", "fired", "acknowledged",
+    "id", "rule", "severity", "state", "kind", "subject", "text", "started", "fired", "acknowledged",
     "acknowledged_by", "note", "resolved", "seconds", "cause",
 )  # fmt: skip
 
@@ -64,7 +64,7 @@ def _rows(alerts: QuerySet[Alert]) -> Iterator[dict[str, Any]]:
             **{name: getattr(alert, name, None) or "" for name in COLUMNS},
             "rule": alert.rule.slug,
             "kind": alert.subject_kind,
-            "began": alert.started,
+            "started": alert.started,
             "acknowledged_by": alert.acknowledged_by.get_username() if alert.acknowledged_by else "",
             "seconds": _seconds(alert),
             "cause": alert.cause_id or "",

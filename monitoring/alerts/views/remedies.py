@@ -73,7 +73,7 @@ _LINKS_BY_RULE: Final = {
     ),
     "certificate-expiry": (_NODE,),
     "backup-missed": (_BACKUPS, _RemedyLink(_("Back up now…"), "backup-new", is_operation=True)),
-    "backup-unproven": (_BACKUPS,),
+    "backup-unverified": (_BACKUPS,),
     "backup-damaged": (_BACKUPS,),
     "archive-behind": (_BACKUPS,),
     "fsync-slow": (_NODE, _RemedyLink(_("Drain…"), "node-drain", takes_subject=True, is_operation=True)),

@@ -56,7 +56,7 @@ UNIT_FORMATTERS: Final[Mapping[str, Callable[[float], str]]] = {
 """Formats the values of each unit. Other units are shown as plain numbers."""
 BELOW: Final = Rule.Comparison.BELOW
 CONDITION_TEXTS: Final[dict[tuple[str, str, float | None], str | Promise]] = {
-    ("silent", ABOVE, None): lazy("No heartbeat for more than {value}"),
+    ("heartbeat_age", ABOVE, None): lazy("No heartbeat for more than {value}"),
     ("oldest_age", ABOVE, None): lazy("Oldest message older than {value}"),
     ("wait", ABOVE, None): lazy("Estimated wait time above {value}"),
     ("consumers", ABOVE, 0): lazy("Consumers are connected"),
@@ -69,13 +69,13 @@ CONDITION_TEXTS: Final[dict[tuple[str, str, float | None], str | Promise]] = {
     ("paused", ABOVE, 0): lazy("Paused"),
     ("paused_indefinitely", ABOVE, 0): lazy("Paused without an end time"),
     ("breaker_open", ABOVE, 0): lazy("Circuit breaker open"),
-    ("led", BELOW, None): lazy("No leader"),
+    ("has_leader", BELOW, None): lazy("No leader"),
     ("quorum", BELOW, None): lazy("No quorum"),
     ("replicas_missing", ABOVE, 0): lazy("Replicas are missing"),
     ("queues_at_risk", ABOVE, 0): lazy("Queues have a single point of failure"),
     ("replica_lag_seconds", ABOVE, None): lazy("Replica lag above {value}"),
     ("up", BELOW, None): lazy("Not running"),
-    ("answers", BELOW, None): lazy("Unreachable"),
+    ("reachable", BELOW, None): lazy("Unreachable"),
     ("memory_share", ABOVE, None): lazy("Memory limit usage above {value}"),
     ("disk_left_share", BELOW, None): lazy("Less than {value} of free disk space above the limit"),
     ("fsync_ms", ABOVE, None): lazy("Fsync latency above {value}"),
@@ -83,7 +83,7 @@ CONDITION_TEXTS: Final[dict[tuple[str, str, float | None], str | Promise]] = {
     ("certificate_days", BELOW, None): lazy("Certificate expires within {value}"),
     ("archive_lag", ABOVE, None): lazy("Archive lag above {value}"),
     ("backup_overdue", ABOVE, None): lazy("Backup more than {value} overdue"),
-    ("backup_unproven", ABOVE, None): lazy("No backup verified for more than {value}"),
+    ("backup_unverified", ABOVE, None): lazy("No backup verified for more than {value}"),
 }
 """Readable text for common rule conditions, by (metric, comparison, threshold). None matches any threshold."""
 

@@ -75,8 +75,8 @@ def backtest_last_day(cluster: Cluster, rule: Rule) -> tuple[list[SimulatedAlert
     start, step = end - DAY_S, DAY_S / BACKTEST_POINTS
     read_from = start - (rule.window if rule.needs_history or rule.kind == "absence" else 0)
     series = store.window(cluster.pk, rule.subject_kind, required_metrics(rule), read_from, end, step)
-    cluster_series = store.window(cluster.pk, "cluster", ["answers"], read_from, end, step, names=[""])
-    reachability = cluster_series.get("", {}).get("answers", Points((), ()))
+    cluster_series = store.window(cluster.pk, "cluster", ["reachable"], read_from, end, step, names=[""])
+    reachability = cluster_series.get("", {}).get("reachable", Points((), ()))
     known_at = (
         at for at, value in zip(reachability.at, reachability.values, strict=True) if value is not None
     )

@@ -39,7 +39,7 @@ class SuppressionForm(forms.Form):
     )
     subject = forms.CharField(max_length=600, initial="*")
     labels = LabelsField(required=False, max_length=600)
-    place = forms.ChoiceField(
+    cluster_scope = forms.ChoiceField(
         required=False, choices=[("", lazy("this cluster")), ("all", lazy("all clusters"))]
     )
     reason = forms.CharField(max_length=300)
@@ -52,7 +52,7 @@ class SuppressionForm(forms.Form):
         """Return the model fields that silences and maintenance windows share."""
         cleaned = self.cleaned_data
         return {
-            "cluster": None if cleaned["place"] == "all" else self.cluster,
+            "cluster": None if cleaned["cluster_scope"] == "all" else self.cluster,
             **{name: cleaned[name] for name in ("subject_kind", "subject", "labels", "reason")},
         }
 
@@ -79,7 +79,7 @@ class SilenceForm(SuppressionForm):
     rule = RuleField(
         queryset=Rule.objects.none(), required=False, to_field_name="slug", empty_label=lazy("any rule")
     )
-    lasts = forms.ChoiceField(
+    duration = forms.ChoiceField(
         choices=[*((name, label) for name, label, _ in DURATION_PRESETS), (UNTIL, lazy("until"))],
         initial="4h",
     )
@@ -97,7 +97,7 @@ class SilenceForm(SuppressionForm):
 
     def clean(self) -> dict[str, Any]:
         cleaned = super().clean() or self.cleaned_data
-        if cleaned.get("lasts") == UNTIL:
+        if cleaned.get("duration") == UNTIL:
             until = cleaned.get("until")
             if until is None:
                 raise ValidationError({"until": _("Enter an end time.")})
@@ -108,10 +108,10 @@ class SilenceForm(SuppressionForm):
     def end_time(self) -> datetime:
         """Return the time at which the silence expires."""
         until: datetime | None = self.cleaned_data["until"]
-        if self.cleaned_data["lasts"] == UNTIL and until is not None:
+        if self.cleaned_data["duration"] == UNTIL and until is not None:
             return until
         durations = {name: length for name, _label, length in DURATION_PRESETS}
-        return timezone.now() + durations[self.cleaned_data["lasts"]]
+        return timezone.now() + durations[self.cleaned_data["duration"]]
 
     def create(self, user: Any) -> None:
         actions.create_silence(

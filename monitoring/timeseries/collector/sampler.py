@@ -106,12 +106,14 @@ class Sampler:
         self.affected = sample.affected
         if sample.connection_error is not None:
             self._mark_unreachable(at)
-            self._put(at, CLUSTER, {"answers": 0.0, **self._extra_metrics})
+            self._put(at, CLUSTER, {"reachable": 0.0, **self._extra_metrics})
         else:
             self._is_unreachable = False
             self._record_sample(at, sample)
         for service, since in self._heartbeat_times.items():
-            self._put(at, Subject("console", service), {"silent": from_stored("silent", since, at)})
+            self._put(
+                at, Subject("console", service), {"heartbeat_age": from_stored("heartbeat_age", since, at)}
+            )
 
     def take_blocks(self, at: int) -> list[tuple[Subject, Grid]]:
         """Return the metric blocks to write: the completed ones, and those in progress up to the Unix time ``at``.
@@ -209,7 +211,7 @@ class Sampler:
         """Aggregate the queue metrics as ``live.cluster_values`` does, but fast enough for 10,000 queues."""
         columns = self.columns["queue"]
         self._totals = aggregate_queues(columns.known_values, len(columns) - len(self._internal))
-        self._totals["queues_stuck"] = len(columns) - sum(columns.known_values("led"))
+        self._totals["queues_without_leader"] = len(columns) - sum(columns.known_values("has_leader"))
         self._age_origins = {}
         for name in AGE_METRICS:
             if name in self._totals:

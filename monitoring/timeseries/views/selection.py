@@ -38,7 +38,7 @@ DEFAULT_METRICS: Final[Mapping[str, tuple[str, ...]]] = {
     "cluster": ("publish_rate", "deliver_rate", "depth"),
     "node": ("memory", "fsync_ms"),
     "queue": ("depth",),
-    "console": ("silent",),
+    "console": ("heartbeat_age",),
 }
 """The metrics shown if the query names none."""
 MAX_SERIES: Final = 20

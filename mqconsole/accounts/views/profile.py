@@ -42,7 +42,7 @@ def remember_origin(sender: object, request: HttpRequest, user: Any, **kwargs: A
 
 def connect() -> None:
     """Connect the receiver (once, when the app is ready)."""
-    user_logged_in.connect(remember_origin, dispatch_uid="people.origin")
+    user_logged_in.connect(remember_origin, dispatch_uid="accounts.origin")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ def active_sessions(user: User, current_key: str | None) -> Iterator[tuple[Sessi
         yield (
             session,
             SessionInfo(
-                public_id=salted_hmac("mqconsole.people.profile", session.session_key).hexdigest()[:24],
+                public_id=salted_hmac("mqconsole.accounts.profile", session.session_key).hexdigest()[:24],
                 started_at=None if at is None else datetime.fromtimestamp(at, UTC),
                 address=origin.get("address", ""),
                 agent=origin.get("agent", ""),

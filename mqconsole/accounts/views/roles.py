@@ -64,7 +64,7 @@ class RoleForm(forms.Form):
     """Edit a role. Built-in roles keep their names and permissions, and the admin role cannot be scoped."""
 
     name = forms.CharField(max_length=150, required=False)
-    rights = forms.MultipleChoiceField(choices=list(PERMISSION_LABELS.items()), required=False)
+    permissions = forms.MultipleChoiceField(choices=list(PERMISSION_LABELS.items()), required=False)
     clusters = forms.CharField(max_length=300, required=False)
     vhosts = forms.CharField(max_length=300, required=False)
     queues = forms.CharField(max_length=300, required=False)
@@ -73,14 +73,14 @@ class RoleForm(forms.Form):
         limit = RoleLimit.objects.filter(role=role).first() if role else None
         initial = {name: getattr(limit, name, EVERYTHING) for name in SCOPE_FIELDS}
         if role is not None:
-            initial |= {"name": role.name, "rights": _optional_permissions(role)}
+            initial |= {"name": role.name, "permissions": _optional_permissions(role)}
         super().__init__(data, initial=initial)
         self._editor = editor
         self._role = role
 
     def clean(self) -> None:
         """Reject a role that would grant permissions that its editor does not have."""
-        requested = permissions_named() | permissions_named(self.cleaned_data.get("rights", ()))
+        requested = permissions_named() | permissions_named(self.cleaned_data.get("permissions", ()))
         if requested.exclude(
             pk__in=user_management.delegable_permissions(self._editor).values("pk")
         ).exists():
@@ -108,8 +108,8 @@ class RoleForm(forms.Form):
         role.save()
         if role.name not in BUILTIN_ROLES:
             role.permissions.add(*permissions_named())
-            role.permissions.remove(*permissions_named(set(PERMISSION_LABELS) - set(data["rights"])))
-            role.permissions.add(*permissions_named(data["rights"]))
+            role.permissions.remove(*permissions_named(set(PERMISSION_LABELS) - set(data["permissions"])))
+            role.permissions.add(*permissions_named(data["permissions"]))
         patterns = {name: data[name].strip() or EVERYTHING for name in SCOPE_FIELDS}
         if set(patterns.values()) == {EVERYTHING} or role.name == ADMIN:
             for limit in RoleLimit.objects.filter(role=role):

@@ -60,7 +60,7 @@ class UserForm(forms.ModelForm):
 
 
 class UserFormView(FormView):
-    """Add or edit a user. POST saves the form, or runs the action in ``act``: sign-out, password or factor.
+    """Add or edit a user. POST saves the form, or runs the action in ``command``: sign-out, password or factor.
 
     Re-authentication is required because this view can grant anyone access.
     """
@@ -87,7 +87,7 @@ class UserFormView(FormView):
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         form = self.form()
         user = form.instance
-        match request.POST.get("act") if user.pk else None:
+        match request.POST.get("command") if user.pk else None:
             case "sign-out":
                 user.revoke_credentials("signed out everywhere")
                 messages.success(

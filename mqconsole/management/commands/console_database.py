@@ -28,6 +28,7 @@ from brokers.operations import runner, worker
 from brokers.supervisor import console_host
 from brokers.utils.encrypted_fields import key_id
 from brokers.utils.translatable import gettext as _
+from mqconsole import pre_release_database
 from mqconsole.audit import chain
 
 MAX_CONSOLE_BACKUPS: Final = 24
@@ -98,6 +99,7 @@ class Command(BaseCommand):
             staged = Path(directory) / database.name
             secret_key = console_database.extract(store, keys, manifest, staged)
             _install_secret_key(manifest, secret_key)
+            pre_release_database.convert(staged)
             _prepare(staged, manifest)
             console_host.request_takeover(settings.MQ_HOME)
             for suffix in ("-wal", "-shm"):

@@ -135,7 +135,7 @@ def test_default_user_signs_in_under_any_address(
     assert container.websocket_status(browser, origin) == 101
     assert container.websocket_status(browser, "http://attacker.example") == 403
     browser.headers["origin"] = "https://attacker.example"
-    assert post(browser, "/account/proof/", proof_password="guest").status_code == 403
+    assert post(browser, "/account/reauthenticate/", reauthentication_password="guest").status_code == 403
 
 
 def test_both_apis_and_the_probes_share_the_port(container: Container) -> None:
@@ -151,7 +151,7 @@ def test_console_sees_the_real_address_of_a_client(container: Container) -> None
     browser = container.browser(address="127.0.0.77")
     browser.headers["x-forwarded-for"] = "192.0.2.9"
     assert not sign_in(browser, "nobody", "wrong")
-    assert container.column("select network from people_failedattempt order by id")[-1] == "127.0.0.77"
+    assert container.column("select network from accounts_failedattempt order by id")[-1] == "127.0.0.77"
 
 
 def test_clients_do_not_share_the_connection_limit_of_the_proxy(container: Container) -> None:
@@ -171,14 +171,14 @@ def test_tags_decide_the_role_and_changes_end_sessions(container: Container) -> 
     assert not sign_in(browser, "ada", "first")
     container.set_user("ada", password="first", tags="monitoring")
     assert sign_in(browser, "ada", "first")
-    assert browser.get("/clusters/local/settings/people/").status_code == 403
+    assert browser.get("/clusters/local/settings/console-users/").status_code == 403
 
     container.set_user("ada", password="second", tags="administrator")
     assert sign_in(second, "ada", "second")
     assert not is_signed_in(browser)
-    assert second.get("/clusters/local/settings/people/").status_code == 200
-    assert post(second, "/account/proof/", proof_password="first").status_code == 409
-    assert post(second, "/account/proof/", proof_password="second").status_code == 302
+    assert second.get("/clusters/local/settings/console-users/").status_code == 200
+    assert post(second, "/account/reauthenticate/", reauthentication_password="first").status_code == 409
+    assert post(second, "/account/reauthenticate/", reauthentication_password="second").status_code == 302
     assert "rabbitmqctl change_password" in post(second, "/account/password/", old_password="second").text
 
     container.set_user("ada", password="third", tags="administrator")
@@ -217,8 +217,11 @@ def test_nodes_receive_no_secret_of_the_console(container: Container) -> None:
 def test_large_upload_of_a_signed_in_user_is_forwarded(container: Container) -> None:
     browser = container.browser()
     assert sign_in(browser, "guest", "guest")
-    form = {"csrfmiddlewaretoken": browser.cookies["csrftoken"], "proof_password": "guest"}
-    assert browser.post("/account/proof/", data=form, files={"file": bytes(30 << 20)}).status_code == 302
+    form = {"csrfmiddlewaretoken": browser.cookies["csrftoken"], "reauthentication_password": "guest"}
+    assert (
+        browser.post("/account/reauthenticate/", data=form, files={"file": bytes(30 << 20)}).status_code
+        == 302
+    )
 
 
 def test_https_port_of_another_process_serves_the_console_url(container: Container, tmp_path: Path) -> None:

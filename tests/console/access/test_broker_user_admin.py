@@ -35,15 +35,15 @@ def listed_usernames(html: str) -> list[str]:
 
 
 def post_action(client: Client, action: str, *users: str, **extra: str) -> str:
-    form = {"action": action, "chosen": [f"local/{user}" for user in users], **extra}
+    form = {"action": action, "selected": [f"local/{user}" for user in users], **extra}
     return client.post(LIST_URL, form, follow=True).content.decode()
 
 
 def confirm_action(client: Client, action: str, *users: str) -> str:
     """Request the plan for an action, then confirm it."""
     preview = post_action(client, action, *users)
-    plan_tokens = re.findall(r'name="seen" value="([^"]*)"', preview)
-    form = {"action": action, "chosen": [f"local/{user}" for user in users], "seen": plan_tokens}
+    plan_tokens = re.findall(r'name="fingerprint" value="([^"]*)"', preview)
+    form = {"action": action, "selected": [f"local/{user}" for user in users], "fingerprint": plan_tokens}
     return client.post(LIST_URL, {**form, "confirmed": "1", "reason": "leaked"}, follow=True).content.decode()
 
 
@@ -78,7 +78,7 @@ def test_action_requires_a_confirmed_plan(admin: Client, fake: FakeCluster) -> N
     assert "Nothing was changed" in post_action(admin, "explode", "shop")
     assert "Enter a reason. It is recorded" in post_action(admin, "disable", "shop", confirmed="1")
     assert "has changed" in post_action(
-        admin, "disable", "shop", confirmed="1", reason="x", seen="local/shop 0"
+        admin, "disable", "shop", confirmed="1", reason="x", fingerprint="local/shop 0"
     )
     assert fake.administration().all_users["shop"].has_password
     assert not Operation.objects.exists()
@@ -117,5 +117,6 @@ def test_other_roles_are_denied(
     client = login_as(role)
     assert client.get(LIST_URL, follow=True).status_code == 403
     assert (
-        client.post(LIST_URL, {"action": "disable", "chosen": "local/guest"}, follow=True).status_code == 403
+        client.post(LIST_URL, {"action": "disable", "selected": "local/guest"}, follow=True).status_code
+        == 403
     )

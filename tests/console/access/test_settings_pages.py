@@ -36,7 +36,7 @@ def url(name: str, *names: object) -> str:
 
 
 def extract_plan_token(html: str) -> str:
-    return html.partition('name="seen" value="')[2].partition('"')[0]
+    return html.partition('name="fingerprint" value="')[2].partition('"')[0]
 
 
 def test_each_settings_page_lists_its_objects(admin: Client, fake: FakeCluster) -> None:
@@ -86,7 +86,7 @@ def test_create_edit_and_delete_virtual_host(admin: Client, fake: FakeCluster) -
 
     delete = url("vhost-delete", "shop")
     plan_token = extract_plan_token(admin.get(delete).content.decode())
-    form_data = {"seen": plan_token, "typed": "sho", "reason": "closed"}
+    form_data = {"fingerprint": plan_token, "typed": "sho", "reason": "closed"}
     assert admin.post(delete, form_data).status_code == 409
     assert admin.post(delete, {**form_data, "typed": "shop"}).status_code == 302
     assert "shop" not in fake.administration().all_vhosts
@@ -141,7 +141,7 @@ def test_new_password_must_be_retyped_after_reauthentication(admin: Client, fake
     assert prompt.status_code == 409
     assert SECRET not in prompt.content.decode()
     assert 'name="renew"' in prompt.content.decode()
-    again = {"change": "1", "renew": "1", "proof_password": "a long password"}
+    again = {"change": "1", "renew": "1", "reauthentication_password": "a long password"}
     assert "Enter the new password" in admin.post(change, again).content.decode()
     assert fake.administration().passwords["guest"] == "guest"
 
@@ -167,7 +167,7 @@ def test_permissions_are_set_and_cleared(admin: Client, fake: FakeCluster) -> No
     for name, extra in (("topic-permission-clear", ("amq.topic",)), ("permission-clear", ())):
         clear_url = url(name, "guest", "/", *extra)
         form_data = {
-            "seen": extract_plan_token(admin.get(clear_url).content.decode()),
+            "fingerprint": extract_plan_token(admin.get(clear_url).content.decode()),
             "typed": "guest",
             "reason": "leaves",
         }

@@ -128,7 +128,7 @@ def test_django_admin_requires_the_admin_role(
     login_as: Callable[[str], Client], role: str, status: int
 ) -> None:
     client = login_as(role)
-    for path in ("/admin/", "/admin/people/user/", "/admin/brokers/cluster/", "/admin/brokers/operation/"):
+    for path in ("/admin/", "/admin/accounts/user/", "/admin/brokers/cluster/", "/admin/brokers/operation/"):
         assert client.get(path, follow=True).status_code == status, path
 
 
@@ -136,8 +136,8 @@ def test_admin_can_search_and_disable_users(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
     client, viewer = login_as("admin"), create_user("viewer")
-    assert b"the-viewer" in client.get("/admin/people/user/?q=the-view").content
-    client.post("/admin/people/user/", {"action": "disable", "_selected_action": [viewer.pk]})
+    assert b"the-viewer" in client.get("/admin/accounts/user/?q=the-view").content
+    client.post("/admin/accounts/user/", {"action": "disable", "_selected_action": [viewer.pk]})
     viewer.refresh_from_db()
     assert not viewer.is_active
 
@@ -149,7 +149,7 @@ def test_admin_cannot_become_or_modify_a_superuser(
     admin_user = User.objects.get(username="the-admin")
     superuser = User.objects.create_superuser("boss", password="a long password")
     client.post(
-        f"/admin/people/user/{admin_user.pk}/change/",
+        f"/admin/accounts/user/{admin_user.pk}/change/",
         {
             "username": admin_user.username,
             "is_active": "on",
@@ -159,10 +159,10 @@ def test_admin_cannot_become_or_modify_a_superuser(
     )
     admin_user.refresh_from_db()
     assert not admin_user.is_superuser
-    assert client.post(f"/admin/people/user/{superuser.pk}/change/", {"username": "x"}).status_code == 403
-    assert client.post(f"/admin/people/user/{superuser.pk}/password/", {}).status_code == 403
+    assert client.post(f"/admin/accounts/user/{superuser.pk}/change/", {"username": "x"}).status_code == 403
+    assert client.post(f"/admin/accounts/user/{superuser.pk}/password/", {}).status_code == 403
     client.post(
-        "/admin/people/user/", {"action": "disable", "_selected_action": [superuser.pk, admin_user.pk]}
+        "/admin/accounts/user/", {"action": "disable", "_selected_action": [superuser.pk, admin_user.pk]}
     )
     superuser.refresh_from_db()
     admin_user.refresh_from_db()

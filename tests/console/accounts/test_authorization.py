@@ -236,7 +236,7 @@ def test_a_redrive_needs_write_access_to_the_queues_that_its_plan_resolves(
 def test_a_dialog_stays_open_and_explains_a_denied_choice(
     grant: Grant, dead_letter_queue: FakeDeadLetters
 ) -> None:
-    form = {"look": "1", "to": "queue", "to_queue": "hello"}
+    form = {"dry_run": "1", "to": "queue", "to_queue": "hello"}
     response = browser_of(grant(OPERATE)).post(
         f"{DEAD_LETTERS}redrive/", form, headers={"HX-Request": "true"}
     )
@@ -286,7 +286,7 @@ def test_an_export_is_controlled_and_downloaded_only_with_read_access_to_its_que
     url = f"/clusters/local/operations/{Operation.objects.get().pk}"
     grant(OPERATE)
     user = grant(READ, queues="team-a.*")
-    assert browser_of(user).post(f"{url}/control/", {"act": "cancel"}).status_code == 403
+    assert browser_of(user).post(f"{url}/control/", {"command": "cancel"}).status_code == 403
     assert (
         api_of(user).post(f"/api/v1{url}/control", {"action": "cancel"}, "application/json").status_code
         == 403
@@ -355,8 +355,8 @@ def test_restoring_needs_read_access_and_restoring_users_needs_an_administrator(
     assert not is_allowed(grant(OPERATE), "restore", params)
     user = grant(READ)
     assert is_allowed(user, "restore", params)
-    assert not is_allowed(user, "restore", {**params, "lets_in": True})
-    assert is_allowed(grant(MANAGE), "restore", {**params, "lets_in": True})
+    assert not is_allowed(user, "restore", {**params, "grants_access": True})
+    assert is_allowed(grant(MANAGE), "restore", {**params, "grants_access": True})
 
 
 # -- audit of message access

@@ -39,17 +39,17 @@ def browser_of(user: User) -> Client:
 
 
 def revoke(method: str, user: User, admin: Client) -> None:
-    page = f"{SETTINGS_URL}/people/of/{user.pk}/"
+    page = f"{SETTINGS_URL}/console-users/of/{user.pk}/"
     match method.split():
         case ["page", "deactivate"]:
             admin.post(page, {"username": user.username, "groups": [user.groups.get().pk]})
         case ["page", operation]:
-            admin.post(page, {"act": operation})
+            admin.post(page, {"command": operation})
         case ["admin", "password"]:
             form = {"password1": NEW_PASSWORD, "password2": NEW_PASSWORD, "usable_password": "true"}
-            admin.post(f"/admin/people/user/{user.pk}/password/", form)
+            admin.post(f"/admin/accounts/user/{user.pk}/password/", form)
         case ["admin", action]:
-            admin.post("/admin/people/user/", {"action": action, "_selected_action": [user.pk]})
+            admin.post("/admin/accounts/user/", {"action": action, "_selected_action": [user.pk]})
         case ["own", "password"]:
             form = {"old_password": PASSWORD, "new_password1": NEW_PASSWORD, "new_password2": NEW_PASSWORD}
             (own := browser_of(user)).post("/account/password/", form)
@@ -82,7 +82,7 @@ def test_all_credentials_are_revoked(row: Cluster, create_user: Callable[[str], 
     assert permission_fingerprints({user.pk}) != socket_rights
     assert Client().get("/api/v1/clusters", headers={"Authorization": f"Bearer {key}"}).status_code == 401
     assert Client().get(link).status_code == 200
-    assert Event.objects.filter(kind="people.credentials-revoked", subject=user.username).count() == 1
+    assert Event.objects.filter(kind="users.credentials-revoked", subject=user.username).count() == 1
 
 
 def test_a_sign_in_that_waits_for_its_second_factor_is_revoked(create_user: Callable[[str], User]) -> None:
@@ -120,14 +120,14 @@ def test_a_hash_upgrade_or_a_new_name_revokes_nothing(
     assert User.objects.get().password.startswith("scrypt")
     user.first_name = "Anna"
     user.save()
-    assert not Event.objects.filter(kind="people.credentials-revoked").exists()
+    assert not Event.objects.filter(kind="users.credentials-revoked").exists()
 
 
 @pytest.fixture
 def manager(row: Cluster, create_user: Callable[[str], User]) -> User:
     """A user who manages users and roles, and reads the messages of some queues only."""
     user = create_user("observer")
-    user.user_permissions.add(*permissions_named([MANAGE, "people.add_user", "auth.change_group"]))
+    user.user_permissions.add(*permissions_named([MANAGE, "accounts.add_user", "auth.change_group"]))
     role = Group.objects.create(name="shop")
     role.permissions.add(*permissions_named([READ]))
     RoleLimit.objects.create(role=role, queues="shop.*")
@@ -139,9 +139,9 @@ def test_a_manager_assigns_only_permissions_that_they_hold(manager: User) -> Non
     client = browser_of(manager)
     for role, status in (("admin", 409), ("viewer", 409), ("observer", 200)):
         form = {"username": role, "groups": [Group.objects.get(name=role).pk], "is_active": "on"}
-        assert client.post(f"{SETTINGS_URL}/people/add/", form).status_code == status
+        assert client.post(f"{SETTINGS_URL}/console-users/add/", form).status_code == status
         form |= {"username": f"{role}2", "usable_password": "false"}
-        client.post("/admin/people/user/add/", form)
+        client.post("/admin/accounts/user/add/", form)
     assert set(User.objects.exclude(pk=manager.pk).values_list("username", flat=True)) == {
         "observer",
         "observer2",
@@ -152,7 +152,10 @@ def test_a_manager_cannot_take_over_a_stronger_account(
     manager: User, create_user: Callable[[str], User]
 ) -> None:
     client, admin = browser_of(manager), create_user("admin")
-    assert client.post(f"{SETTINGS_URL}/people/of/{admin.pk}/", {"act": "password"}).status_code == 403
+    assert (
+        client.post(f"{SETTINGS_URL}/console-users/of/{admin.pk}/", {"command": "password"}).status_code
+        == 403
+    )
     for method in ("admin reset_password", "admin password"):
         revoke(method, admin, client)
     assert User.objects.get(pk=admin.pk).check_password(PASSWORD)
@@ -165,12 +168,14 @@ def test_a_manager_cannot_widen_a_role(manager: User) -> None:
         Group.objects.get(name="observer"),
     )
     assert (
-        client.post(f"{SETTINGS_URL}/roles/of/{shop.pk}/", {"name": "shop", "rights": [READ]}).status_code
+        client.post(
+            f"{SETTINGS_URL}/roles/of/{shop.pk}/", {"name": "shop", "permissions": [READ]}
+        ).status_code
         == 403
     )
-    response = client.post(f"{SETTINGS_URL}/roles/add/", {"name": "mine", "rights": [OPERATE]})
+    response = client.post(f"{SETTINGS_URL}/roles/add/", {"name": "mine", "permissions": [OPERATE]})
     assert b"only permissions that you have" in response.content
     form = {"name": "observer", "permissions": [permissions_named([OPERATE]).get().pk]}
     client.post(f"/admin/auth/group/{observer.pk}/change/", form)
     assert not User.objects.get(pk=manager.pk).has_perm(OPERATE)
-    assert client.get("/admin/people/user/?session_salt__startswith=a").status_code == 400
+    assert client.get("/admin/accounts/user/?session_salt__startswith=a").status_code == 400

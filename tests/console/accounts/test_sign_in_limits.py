@@ -57,7 +57,7 @@ def test_success_resets_no_failures(victim: User, create_user: Callable[[str], U
         guess(victim.username, ATTACKER_ADDRESS, 1)
         assert can_sign_in(attacker.username, PASSWORD, ATTACKER_ADDRESS)
     assert not can_sign_in(victim.username, PASSWORD, ATTACKER_ADDRESS)
-    assert AuditEvent.objects.filter(kind="people.locked-out").count() == 1
+    assert AuditEvent.objects.filter(kind="users.locked-out").count() == 1
 
 
 def test_success_does_not_reset_the_limit_of_an_address(
@@ -194,5 +194,5 @@ def test_a_flood_of_failures_does_not_fill_the_audit_log(db: None, monkeypatch: 
     monkeypatch.setattr(throttle, "MAX_AUDITED_FAILURES", 3)
     for number in range(10):
         guess(f"name{number}", f"192.0.2.{number}", 1)
-    kinds = AuditEvent.objects.filter(kind__startswith="people.sign-in").order_by("seq")
-    assert [event.kind for event in kinds] == [*["people.sign-in-failed"] * 3, "people.sign-in-flood"]
+    kinds = AuditEvent.objects.filter(kind__startswith="users.sign-in").order_by("seq")
+    assert [event.kind for event in kinds] == [*["users.sign-in-failed"] * 3, "users.sign-in-flood"]

@@ -169,7 +169,7 @@ def test_first_use_of_a_token_asks_the_provider(identity_provider: Provider) -> 
     assert member.api_status() == 403
     assert member.page_status() == 302
     assert ApiToken.objects.get().state == "revoked"
-    assert "no role" in Event.objects.get(kind="people.credentials-revoked").details
+    assert "no role" in Event.objects.get(kind="users.credentials-revoked").details
 
 
 def test_a_check_is_cached_and_then_updates_roles(identity_provider: Provider, settings: Any) -> None:
@@ -264,7 +264,7 @@ def test_provider_tokens_are_encrypted(identity_provider: Provider) -> None:
     SignedInUser(identity_provider, "sealed")
     tokens = ProviderGrant.objects.get().tokens
     with connection.cursor() as cursor:
-        cursor.execute("SELECT tokens FROM people_providergrant")
+        cursor.execute("SELECT tokens FROM accounts_providergrant")
         stored = cursor.fetchone()[0]
     assert tokens["access_token"] not in stored
     assert tokens["refresh_token"] not in stored

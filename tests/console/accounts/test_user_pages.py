@@ -53,20 +53,20 @@ def test_admin_resets_second_factor_and_password(admin: Client, create_user: Cal
     Authenticator.objects.create(user=user, type=Authenticator.Type.TOTP, data={})
     user_client.force_login(user)
     url_path = url("settings-console-user", user.pk)
-    assert admin.post(url_path, {"act": "factor"}).status_code == 302
+    assert admin.post(url_path, {"command": "factor"}).status_code == 302
     assert not Authenticator.objects.exists()
     assert user_client.get(url("queues")).status_code == 302  # signed out
     assert "/account/reset/" in extract_password_link(
-        admin.post(url_path, {"act": "password"}).content.decode()
+        admin.post(url_path, {"command": "password"}).content.decode()
     )
     user.refresh_from_db()
     assert not user.has_usable_password()
-    assert Event.objects.filter(kind="people.factor-removed", subject=user.username).exists()
+    assert Event.objects.filter(kind="users.factor-removed", subject=user.username).exists()
 
 
 def test_admin_cannot_escalate_or_deactivate_own_account(admin: Client) -> None:
     owner = User.objects.create_superuser("owner")
-    assert admin.post(url("settings-console-user", owner.pk), {"act": "password"}).status_code == 403
+    assert admin.post(url("settings-console-user", owner.pk), {"command": "password"}).status_code == 403
     admin_user = User.objects.get(username="the-admin")
     response = admin.post(
         url("settings-console-user", admin_user.pk), {"username": "the-admin", "is_superuser": "on"}
@@ -81,13 +81,13 @@ def test_changes_require_reauthentication(admin: Client, create_user: Callable[[
     session[AUTHENTICATED_AT_KEY] = 0
     session.save()
     for url_path in (url("settings-console-user", create_user("viewer").pk), url("settings-role-add")):
-        assert admin.post(url_path, {"act": "sign-out", "name": "shop"}).status_code == 409
+        assert admin.post(url_path, {"command": "sign-out", "name": "shop"}).status_code == 409
     assert not Group.objects.filter(name="shop").exists()
 
 
 def test_custom_role_and_its_scope(admin: Client, fake: FakeCluster) -> None:
     fake.put(queue("shop.orders"))
-    form = {"name": "shop", "rights": [OPERATE], "clusters": "*", "vhosts": "", "queues": "shop.*"}
+    form = {"name": "shop", "permissions": [OPERATE], "clusters": "*", "vhosts": "", "queues": "shop.*"}
     assert admin.post(url("settings-role-add"), form).status_code == 302
     role = Group.objects.get(name="shop")
     user = User.objects.create_user("li.na")
@@ -99,7 +99,7 @@ def test_custom_role_and_its_scope(admin: Client, fake: FakeCluster) -> None:
     assert user_client.get(url("queue-messages", "/", "shop.orders")).status_code == 403
     assert "shop.*" in admin.get(url("settings-roles")).content.decode()
     url_path = url("settings-role", role.pk)
-    assert admin.post(url_path, {"name": "shop", "rights": [READ], "queues": "*"}).status_code == 302
+    assert admin.post(url_path, {"name": "shop", "permissions": [READ], "queues": "*"}).status_code == 302
     assert not RoleLimit.objects.exists()
     assert user_client.get(url("queue-messages", "/", "hello")).status_code == 200
     assert user_client.get(url("failover", "/", "shop.orders")).status_code == 403
@@ -112,7 +112,7 @@ def test_builtin_roles_keep_their_name_and_permissions(admin: Client) -> None:
     role = Group.objects.get(name="operator")
     before = set(role.permissions.all())
     url_path = url("settings-role", role.pk)
-    assert admin.post(url_path, {"name": "boss", "rights": [], "clusters": "local"}).status_code == 302
+    assert admin.post(url_path, {"name": "boss", "permissions": [], "clusters": "local"}).status_code == 302
     role.refresh_from_db()
     assert (role.name, set(role.permissions.all())) == ("operator", before)
     assert role.limit.clusters == "local"

@@ -77,7 +77,7 @@ def test_alerts_of_equal_severity_are_sorted_by_time_until_full(viewer: Client, 
     create_lagging_alert(row, "behind")
     now = timezone.now().timestamp()
     for name, hours in (("later", 8), ("soon", 2)):
-        full = {"came": 12.0, "taken": 4.0, "ready": 9, "full": now + 3600 * hours}
+        full = {"inflow": 12.0, "outflow": 4.0, "ready": 9, "full_at": now + 3600 * hours}
         create_alert(row, "queue-growing", name, "queue", f"{name} grows.", backlog=full)
     create_alert(row, "queue-limit-forecast", "at once", "queue", "at once is nearly full.", value=600.0)
     text = viewer.get(ALERTS_URL).content.decode()
@@ -231,7 +231,7 @@ def test_create_and_end_silence(operator: Client, row: Cluster) -> None:
         headers={"HX-Request": "true"},
     )
     assert "Matches 2 firing alerts:" in covered.content.decode()
-    form_data = {"rule": "replica-lagging", "subject_kind": "queue", "subject": "orders", "lasts": "1h"}
+    form_data = {"rule": "replica-lagging", "subject_kind": "queue", "subject": "orders", "duration": "1h"}
     rejected = operator.post(f"{ALERTS_URL}silences/new/", form_data)
     assert rejected.status_code == 409
     response = operator.post(f"{ALERTS_URL}silences/new/", {**form_data, "reason": "moving disks"})
@@ -256,8 +256,8 @@ def test_silence_matches_labels_on_all_clusters(operator: Client, row: Cluster) 
     form_data = {
         "subject": "*",
         "labels": "team=shop",
-        "place": "all",
-        "lasts": "1w",
+        "cluster_scope": "all",
+        "duration": "1w",
         "reason": "moving house",
     }
     assert operator.post(f"{ALERTS_URL}silences/new/", {**form_data, "labels": "shop"}).status_code == 409
@@ -269,7 +269,7 @@ def test_silence_matches_labels_on_all_clusters(operator: Client, row: Cluster) 
 
 
 def test_silence_requires_an_end_in_the_near_future(operator: Client, row: Cluster) -> None:
-    form_data = {"subject": "*", "reason": "x", "lasts": "until"}
+    form_data = {"subject": "*", "reason": "x", "duration": "until"}
     for until in ("", "2001-01-01T00:00", "9998-01-01T00:00", "nonsense"):
         response = operator.post(f"{ALERTS_URL}silences/new/", {**form_data, "until": until})
         assert response.status_code == 409, until

@@ -54,7 +54,7 @@ def test_viewers_see_a_rule_and_no_form(viewer: Client, row: Cluster) -> None:
     text = viewer.get(f"{RULES_URL}of/fsync-slow/").content.decode()
     assert "Fsync latency above 100 ms for 30 s" in text
     assert "rule-form" not in text
-    for path in ("new/", "preview/", "of/fsync-slow/save/", "of/fsync-slow/switch/", "of/fsync-slow/delete/"):
+    for path in ("new/", "preview/", "of/fsync-slow/save/", "of/fsync-slow/toggle/", "of/fsync-slow/delete/"):
         assert viewer.post(f"{RULES_URL}{path}", FORM).status_code == 403, path
 
 
@@ -151,11 +151,11 @@ def test_builtin_rules_round_trip_through_the_form(admin: Client, row: Cluster) 
 
 def test_disable_and_enable_rule(admin: Client, row: Cluster) -> None:
     create_node_down_alert(row)
-    text = admin.get(f"{RULES_URL}of/node-down/switch/").content.decode()
+    text = admin.get(f"{RULES_URL}of/node-down/toggle/").content.decode()
     assert "1 firing alert of this rule is resolved." in text
-    admin.post(f"{RULES_URL}of/node-down/switch/", {"enabled": "off"})
+    admin.post(f"{RULES_URL}of/node-down/toggle/", {"enabled": "off"})
     assert not get_builtin_rule("node-down").enabled
-    admin.post(f"{RULES_URL}of/node-down/switch/", {"enabled": "on"})
+    admin.post(f"{RULES_URL}of/node-down/toggle/", {"enabled": "on"})
     assert get_builtin_rule("node-down").enabled
 
 
@@ -231,7 +231,7 @@ def test_django_admin_is_read_only(admin: Client, row: Cluster) -> None:
     assert 'name="_save"' not in text
 
 
-@pytest.mark.parametrize("series", ["queue:ready", "cluster:answers"])
+@pytest.mark.parametrize("series", ["queue:ready", "cluster:reachable"])
 def test_the_preview_lists_when_the_rule_would_have_fired(admin: Client, row: Cluster, series: str) -> None:
     now = int(time.time())
     collector = ManualCollector(row)

@@ -123,7 +123,7 @@ def test_worker_schedules_a_task_instead_of_a_long_sleep(
     evaluate_rules()
     [follow_up] = scheduled
     assert follow_up["countdown"] == 60
-    assert 20 < follow_up["kwargs"]["left"] <= 30
+    assert 20 < follow_up["kwargs"]["remaining_s"] <= 30
     now += timedelta(seconds=60)
     evaluate_rules(**follow_up["kwargs"])
     assert Alert.objects.get().state == "firing"

@@ -199,8 +199,8 @@ def test_sign_in_and_sign_out_are_recorded(row: Cluster, create_user: Callable[[
     client.post(reverse("login"), {"username": name, "password": "wrong canary-password"})
     client.post(reverse("login"), {"username": name, "password": PASSWORD})
     client.post(reverse("logout"))
-    assert event_kinds()[before:] == ["people.sign-in-failed", "people.signed-in", "people.signed-out"]
-    assert Event.objects.get(kind="people.signed-in").address == "127.0.0.1"
+    assert event_kinds()[before:] == ["users.sign-in-failed", "users.signed-in", "users.signed-out"]
+    assert Event.objects.get(kind="users.signed-in").address == "127.0.0.1"
     assert "canary" not in "".join(export.json_lines(Event.objects.all()))
 
 
@@ -208,17 +208,16 @@ def test_user_changes_record_the_actor(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
     client, anna = login_as("admin"), create_user("viewer")
-    client.post("/admin/people/user/", {"action": "disable", "_selected_action": [anna.pk]})
-    event = Event.objects.get(kind="people.changed", subject="the-viewer", details__contains="is_active")
+    client.post("/admin/accounts/user/", {"action": "disable", "_selected_action": [anna.pk]})
+    event = Event.objects.get(kind="users.changed", subject="the-viewer", details__contains="is_active")
     assert (event.actor, event.parsed_details["is_active"]) == ("the-admin", [True, False])
     anna.groups.add(Group.objects.get(name="operator"))
     anna.set_password("another long password")
     anna.save()
     text = "".join(export.json_lines(Event.objects.all()))
-    assert "people.rights-given" in text
+    assert "users.permissions-granted" in text
     assert (
-        Event.objects.filter(kind="people.changed").order_by("-seq")[1].parsed_details["password"]
-        == "changed"
+        Event.objects.filter(kind="users.changed").order_by("-seq")[1].parsed_details["password"] == "changed"
     )
     assert anna.password not in text
 

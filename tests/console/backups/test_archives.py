@@ -115,7 +115,7 @@ def test_recovery_works_for_an_archive_shorter_than_one_second(
     short = replace(head, moment=head.earliest)
     monkeypatch.setattr(recovery, "read_head", lambda *args: short)
     at = operator.get(RECOVER_URL).content.decode().split('name="at"')[1].split('value="')[1].split('"')[0]
-    response = operator.post(RECOVER_URL, {"at": at, "what": "all", "look": "1"})
+    response = operator.post(RECOVER_URL, {"at": at, "scope": "all", "dry_run": "1"})
     assert (response.status_code, "The state of 2 queues" in response.content.decode()) == (200, True)
 
 
@@ -136,8 +136,8 @@ def test_point_in_time_recovery_creates_a_backup(
     assert "orders" in page
     at = page.split('name="at"')[1].split('value="')[1].split('"')[0]
     group = logs.queues["orders"].group
-    form = {"at": at, "what": "some", "queues": [group]}
-    preview = operator.post(RECOVER_URL, {**form, "look": "1"})
+    form = {"at": at, "scope": "some", "queues": [group]}
+    preview = operator.post(RECOVER_URL, {**form, "dry_run": "1"})
     assert preview.status_code == 200
     assert "The state of 1 queue and" in preview.content.decode()
     assert not Operation.objects.exists()
@@ -159,10 +159,10 @@ def test_point_in_time_recovery_creates_a_backup(
 
 def test_time_outside_the_archive_is_rejected(row: Cluster, logs: FakeLogs, operator: Client) -> None:
     create_archive(row)
-    response = operator.post(RECOVER_URL, {"at": "2020-01-01T00:00:00", "what": "all"})
+    response = operator.post(RECOVER_URL, {"at": "2020-01-01T00:00:00", "scope": "all"})
     assert response.status_code == 409
     assert "but 1577836800.000 was requested" in response.content.decode()
-    assert operator.post(RECOVER_URL, {"at": "nonsense", "what": "all"}).status_code == 409
+    assert operator.post(RECOVER_URL, {"at": "nonsense", "scope": "all"}).status_code == 409
 
 
 def test_recovery_from_a_corrupt_archive_leaves_no_backup(row: Cluster, logs: FakeLogs) -> None:

@@ -66,10 +66,10 @@ def test_create_backup_from_the_page(row: Cluster, content: FakeContent, operato
 @pytest.mark.parametrize(
     ("form", "target", "messages"),
     [
-        ({"what": "none"}, "the definitions", 0),
-        ({"what": "some", "queue": "~2F/orders"}, "1 queue", 10),
+        ({"scope": "none"}, "the definitions", 0),
+        ({"scope": "some", "queue": "~2F/orders"}, "1 queue", 10),
         (
-            {"what": "some", "queue": ["~2F/orders", "billing/invoices"], "delayed": "~2F/later"},
+            {"scope": "some", "queue": ["~2F/orders", "billing/invoices"], "delayed": "~2F/later"},
             "3 queues",
             30,
         ),
@@ -82,7 +82,7 @@ def test_backup_of_selected_queues(
     page = operator.get(f"{BACKUPS_URL}new/").content.decode()
     assert "billing: invoices" in page
     assert "delayed exchange" in page
-    assert operator.post(f"{BACKUPS_URL}new/", {**form, "look": "1"}).status_code == 200
+    assert operator.post(f"{BACKUPS_URL}new/", {**form, "dry_run": "1"}).status_code == 200
     assert not Operation.objects.exists()
     assert operator.post(f"{BACKUPS_URL}new/", form).status_code == 302
     operation = run_to_success(Operation.objects.get())
@@ -94,15 +94,15 @@ def test_backup_of_selected_queues(
 def test_backup_without_selected_queues_is_rejected(
     row: Cluster, content: FakeContent, operator: Client
 ) -> None:
-    assert operator.post(f"{BACKUPS_URL}new/", {"what": "some"}).status_code == 409
+    assert operator.post(f"{BACKUPS_URL}new/", {"scope": "some"}).status_code == 409
     assert not Operation.objects.exists()
 
 
 def test_backup_of_the_queue_list_selection(row: Cluster, content: FakeContent, operator: Client) -> None:
     url = "/clusters/local/queues/backup/"
-    plan = operator.get(url, {"all": "1", "fit": "vhost=billing"}).content.decode()
-    plan_token = plan.partition('name="seen" value="')[2].partition('"')[0]
-    operator.post(url, {"all": "1", "fit": "vhost=billing", "seen": plan_token})
+    plan = operator.get(url, {"all": "1", "filters": "vhost=billing"}).content.decode()
+    plan_token = plan.partition('name="fingerprint" value="')[2].partition('"')[0]
+    operator.post(url, {"all": "1", "filters": "vhost=billing", "fingerprint": plan_token})
     run_to_success(Operation.objects.get())
     assert [queue.name for queue in Backup.objects.get().queues.all()] == ["invoices"]
 
@@ -127,9 +127,9 @@ def test_restore_requires_typing_the_cluster_name(
 ) -> None:
     url = f"{BACKUPS_URL}of/{backup.name}/restore/"
     number = backup.queues.get(name="orders").number
-    form_data = {"what": "some", "queues": [number], "prefix": "old.", "definitions": "on"}
+    form_data = {"scope": "some", "queues": [number], "prefix": "old.", "definitions": "on"}
     assert 'value="orders"' not in operator.get(url).content.decode()
-    preview = operator.post(url, {**form_data, "look": "1"})
+    preview = operator.post(url, {**form_data, "dry_run": "1"})
     assert "10 messages" in preview.content.decode()
     assert "A restore can be undone only by" in preview.content.decode()
     assert confirm(operator, url, {**form_data, "typed": "wrong", "reason": "x"}).status_code == 409
@@ -145,7 +145,7 @@ def test_only_an_admin_can_restore_deleted_users(
     backup: Backup, content: FakeContent, operator: Client, login_as: Callable[[str], Client]
 ) -> None:
     url = f"{BACKUPS_URL}of/{backup.name}/restore/"
-    form_data = {"what": "all", "definitions": "on", "typed": backup.cluster.name, "reason": "lost"}
+    form_data = {"scope": "all", "definitions": "on", "typed": backup.cluster.name, "reason": "lost"}
     content.current_definitions = {**content.current_definitions, "users": []}
     response = confirm(operator, url, form_data)
     assert (response.status_code, "requires an administrator" in response.content.decode()) == (409, True)
@@ -160,7 +160,7 @@ def test_missing_queues_are_preselected_for_restore(
 ) -> None:
     del fake.queues["/", "orders"]
     page = operator.get(f"{BACKUPS_URL}of/{backup.name}/restore/").content.decode()
-    assert 'name="what" value="some" checked' in page
+    assert 'name="scope" value="some" checked' in page
     checked = {
         row.name for row in backup.queues.all() if f'name="queues" value="{row.number}" checked' in page
     }
@@ -172,11 +172,11 @@ def test_restore_plans_validates_and_applies_renames(
 ) -> None:
     url = f"{BACKUPS_URL}of/{backup.name}/restore/"
     form_data = {
-        "what": "all",
+        "scope": "all",
         "definitions": "on",
         "names": "queue / orders orders.copy\nexchange / news archive",
     }
-    preview = operator.post(url, {**form_data, "look": "1"})
+    preview = operator.post(url, {**form_data, "dry_run": "1"})
     assert "Queue orders will be restored as orders.copy" in preview.content.decode()
     for names, message in (
         ("queue / ordres orders.copy", "contains no object with that name"),
@@ -229,7 +229,7 @@ def test_tampered_backup_is_reported(
 ) -> None:
     manifest = Path(Store().url) / backup.name / "manifest.json"
     manifest.write_text(manifest.read_text().replace("orders", "others"))
-    response = operator.post(f"{BACKUPS_URL}of/{backup.name}/restore/", {"what": "all", "definitions": "on"})
+    response = operator.post(f"{BACKUPS_URL}of/{backup.name}/restore/", {"scope": "all", "definitions": "on"})
     assert response.status_code == 409
     assert "modified after it was signed" in response.content.decode()
     assert content.imported == []
@@ -237,7 +237,7 @@ def test_tampered_backup_is_reported(
     # on exit, this also resets the language that the request activated
     with translation.override("en"):
         response = operator.post(
-            f"{BACKUPS_URL}of/{backup.name}/restore/", {"what": "all", "definitions": "on"}
+            f"{BACKUPS_URL}of/{backup.name}/restore/", {"scope": "all", "definitions": "on"}
         )
     assert "在签名之后被更改过" in response.content.decode()
 

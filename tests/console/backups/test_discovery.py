@@ -49,7 +49,7 @@ def test_adopted_backup_is_listed_and_can_be_restored(
     assert unlisted_backup in page
     assert "there is nothing to restore from" not in page
     assert "another console" in operator.get(f"{BACKUPS_URL}of/{unlisted_backup}/").content.decode()
-    form = {"what": "all", "definitions": "on", "typed": row.name, "reason": "a new machine"}
+    form = {"scope": "all", "definitions": "on", "typed": row.name, "reason": "a new machine"}
     confirm(operator, f"{BACKUPS_URL}of/{unlisted_backup}/restore/", form)
     run_to_success(Operation.objects.get(kind="restore"))
     assert content.written["/", "orders"] == 10

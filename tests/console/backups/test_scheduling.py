@@ -47,9 +47,9 @@ def hourly_schedule(row: Cluster) -> BackupSchedule:
 
 def submit_with_plan(client: Client, address: str, form: dict[str, str], **extra: str) -> int:
     """Request the plan, submit the form with its token and ``extra``, and return the status code."""
-    plan = client.post(address, {**form, "look": "1"}).content.decode()
-    plan_token = plan.partition('name="seen" value="')[2].partition('"')[0]
-    return client.post(address, {**form, "seen": plan_token, **extra}).status_code
+    plan = client.post(address, {**form, "dry_run": "1"}).content.decode()
+    plan_token = plan.partition('name="fingerprint" value="')[2].partition('"')[0]
+    return client.post(address, {**form, "fingerprint": plan_token, **extra}).status_code
 
 
 def test_schedule_times_are_in_the_users_zone(operator: Client) -> None:
@@ -57,7 +57,7 @@ def test_schedule_times_are_in_the_users_zone(operator: Client) -> None:
     assert "Asia/Shanghai" in operator.get(SCHEDULE_URL).content.decode()
     assert (
         "2030-01-01 03:00 (Asia/Shanghai)"
-        in operator.post(SCHEDULE_URL, {**HOURLY_FORM, "look": "1"}).content.decode()
+        in operator.post(SCHEDULE_URL, {**HOURLY_FORM, "dry_run": "1"}).content.decode()
     )
     assert not BackupSchedule.objects.exists()
     assert operator.post(SCHEDULE_URL, HOURLY_FORM).status_code == 302
@@ -106,7 +106,9 @@ def test_weaker_schedule_requires_name_reason_and_password(
     assert submit_with_plan(operator, SCHEDULE_URL, form, **confirmation) == 409
     assert not Operation.objects.exists()
     assert (
-        submit_with_plan(operator, SCHEDULE_URL, form, **confirmation, proof_password="a long password")
+        submit_with_plan(
+            operator, SCHEDULE_URL, form, **confirmation, reauthentication_password="a long password"
+        )
         == 302
     )
     assert Operation.objects.get().reason == "the disk is full"
@@ -122,7 +124,7 @@ def test_plan_reports_how_many_backups_will_be_deleted(
             cluster=hourly_schedule.cluster, name=f"b{hour}", scheduled=True, completed=now,
             created=now.replace(hour=12) - timedelta(minutes=hour),
         )  # fmt: skip
-    plan = operator.post(SCHEDULE_URL, {**HOURLY_FORM, "keep_last": "2", "look": "1"}).content.decode()
+    plan = operator.post(SCHEDULE_URL, {**HOURLY_FORM, "keep_last": "2", "dry_run": "1"}).content.decode()
     assert "3 existing backups will be permanently deleted" in plan
 
 
@@ -149,7 +151,7 @@ def test_disabling_the_archive_requires_name_and_reason(
     assert operator.post(ARCHIVE_URL, ARCHIVE_FORM).status_code == 302
     archive = Archive.objects.get()
     assert (archive.enabled, archive.base_hours, archive.keep_days) == (True, 2, 3)
-    assert operator.post(ARCHIVE_URL, {**ARCHIVE_FORM, "keep_days": "", "look": "1"}).status_code == 200
+    assert operator.post(ARCHIVE_URL, {**ARCHIVE_FORM, "keep_days": "", "dry_run": "1"}).status_code == 200
     off = {"base_hours": "2", "keep_days": "3"}
     assert operator.post(ARCHIVE_URL, off).status_code == 409
     assert operator.post(ARCHIVE_URL, {**ARCHIVE_FORM, "keep_days": "1"}).status_code == 409

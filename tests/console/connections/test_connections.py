@@ -100,7 +100,7 @@ def test_closed_connection_returns_404(viewer: Client, clients: FakeCluster) -> 
 def _close(client: Client, **fields: str) -> int:
     url = reverse("connection-close", args=("local", "c2"))
     dialog = client.get(url)
-    fields.setdefault("seen", dialog.context["seen"])
+    fields.setdefault("fingerprint", dialog.context["fingerprint"])
     return client.post(
         url, {"typed": "close", "reason": "it is stuck", "password": "a long password", **fields}
     ).status_code
@@ -114,7 +114,7 @@ def test_close_sends_the_reason_to_the_client_and_is_recorded(operator: Client, 
     assert "mailer" not in _rows(_page(operator, "connections"))
 
 
-@pytest.mark.parametrize("fields", [{"typed": "clos"}, {"reason": ""}, {"seen": "something else"}])
+@pytest.mark.parametrize("fields", [{"typed": "clos"}, {"reason": ""}, {"fingerprint": "something else"}])
 def test_close_requires_confirmation_text_reason_and_plan(
     operator: Client, clients: FakeCluster, fields: dict[str, str]
 ) -> None:

@@ -62,7 +62,7 @@ def test_dead_letter_queues_and_causes_are_listed(viewer: Client, dead_letters: 
     assert "orders" in html
     assert "1 min 30 s" in html
     html = viewer.get(QUEUE_URL).content.decode()
-    assert "?few=1" in html
+    assert "?preview=1" in html
     assert "<b>8</b> messages with <b>2</b> causes" in html
     assert "&lt;b&gt;aa&lt;/b&gt;" in html
     assert f"{QUEUE_URL}messages/?group=bb" in html
@@ -113,7 +113,7 @@ def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
     html = operator.get(QUEUE_URL).content.decode()
     assert "<b>8</b> messages" in html
     assert "a look counts" in html
-    assert "?few=1" not in html, "the page must not request data that the cluster rejects"
+    assert "?preview=1" not in html, "the page must not request data that the cluster rejects"
     for action in ("redrive", "discard", "export"):
         assert "a look counts" in operator.get(f"{QUEUE_URL}{action}/").content.decode()
         assert operator.post(f"{QUEUE_URL}{action}/", {"typed": "orders.dead"}).status_code == 409
@@ -210,7 +210,7 @@ def test_messages_dead_lettered_to_another_queue_count_toward_the_limit(
     operation = run_operation(operator, "redrive", {"stop_after": "2"})
     assert operation.state == "failed"
     assert "3 of 2 messages were dead-lettered again" in operation.error
-    assert operation.result["elsewhere"] == {"orders.graveyard": 3}
+    assert operation.result["dead_lettered_elsewhere"] == {"orders.graveyard": 3}
     assert len(dead_letters.messages) == 6
 
 
@@ -238,7 +238,7 @@ def test_redrive_with_a_stop_limit_starts_with_small_batches() -> None:
 
 def test_planned_messages_that_were_not_found_are_reported() -> None:
     result = Discard().partial_result({"done": 5, "kept": {"held by consumers": 1}, "all": 9})
-    assert result["unseen"] == 3
+    assert result["not_found"] == 3
     assert "Not found in the queue: 3 messages." in Discard().summary(result)
 
 
@@ -253,10 +253,10 @@ def test_a_large_body_is_edited_as_a_file(operator: Client, dead_letters: FakeDe
     response = operator.post(f"{QUEUE_URL}redrive/", form | {"payload_file": large}, headers=HTMX)
     assert response.status_code == 409
     assert "the file is too large" in response.content.decode()
-    seen = operator.get(f"{QUEUE_URL}redrive/?position=7", headers=HTMX).context["seen"]
+    fingerprint = operator.get(f"{QUEUE_URL}redrive/?position=7", headers=HTMX).context["fingerprint"]
     body = SimpleUploadedFile("body", b"\xff" * 3_000_000)
     response = operator.post(
-        f"{QUEUE_URL}redrive/", form | {"payload_file": body, "seen": seen}, headers=HTMX
+        f"{QUEUE_URL}redrive/", form | {"payload_file": body, "fingerprint": fingerprint}, headers=HTMX
     )
     assert response.status_code == 204
     edit = Operation.objects.get().params["edit"]
@@ -276,7 +276,7 @@ def test_redrive_resumes_after_a_cluster_crash_and_marks_possible_duplicates(
     assert operation.state == "done"
     assert operation.result["done"] == 8
     # All messages were in the lost batch and are now sent in smaller batches.
-    assert [call["unsure"] for call in dead_letters.calls] == [False, *6 * [True]]
+    assert [call["is_possible_duplicate"] for call in dead_letters.calls] == [False, *6 * [True]]
 
 
 def test_every_message_of_a_lost_batch_is_marked_as_a_possible_duplicate(
@@ -290,7 +290,7 @@ def test_every_message_of_a_lost_batch_is_marked_as_a_possible_duplicate(
     job = Job(1, params, was_interrupted=True)
     while (step := next(Redrive().steps(fake, job))).cursor["at"] != 8:
         job = Job(1, params, step.cursor)
-    assert [call["unsure"] for call in dead_letters.calls] == [True, True, False, False]
+    assert [call["is_possible_duplicate"] for call in dead_letters.calls] == [True, True, False, False]
 
 
 def test_discard_requires_typing_the_queue_name(operator: Client, dead_letters: FakeDeadLetters) -> None:
@@ -314,7 +314,7 @@ def test_all_remaining_messages_are_marked_when_order_is_not_preserved(
         {"vhost": "/", "name": "orders.dead", "until": 8, "count": 8, "run": "a", "stop_after": None}
     )
     list(Redrive().steps(fake, Job(1, params, was_interrupted=True)))
-    assert {call["unsure"] for call in dead_letters.calls} == {True}
+    assert {call["is_possible_duplicate"] for call in dead_letters.calls} == {True}
 
 
 @pytest.mark.parametrize("form", [{"position": "-1"}, {"group": "a b"}, {"until": "x"}, {"rate": "fast"}])
@@ -335,18 +335,18 @@ def test_rate_limit_pause_resume_and_cancel(
     assert viewer.get(url).status_code == 403
     assert url in operator.get(f"/clusters/local/operations/{operation.pk}/").content.decode()
     assert worker.run_slice(operation.pk, seconds=0)
-    operator.post(url, {"act": "limit", "rate": "500"}, headers=HTMX)
-    operator.post(url, {"act": "pause"}, headers=HTMX)
+    operator.post(url, {"command": "limit", "rate": "500"}, headers=HTMX)
+    operator.post(url, {"command": "pause"}, headers=HTMX)
     operation.refresh_from_db()
     assert (operation.state, operation.rate) == ("paused", 500)
     assert "Resume" in operator.get(url, headers=HTMX).content.decode()
-    operator.post(url, {"act": "resume"}, headers=HTMX)
-    assert operator.post(url, {"act": "explode"}, headers=HTMX).status_code == 409
-    operator.post(url, {"act": "cancel"}, headers=HTMX)
+    operator.post(url, {"command": "resume"}, headers=HTMX)
+    assert operator.post(url, {"command": "explode"}, headers=HTMX).status_code == 409
+    operator.post(url, {"command": "cancel"}, headers=HTMX)
     operation.refresh_from_db()
     assert operation.state == "cancelled"
     assert operation.result["done"] == 2
-    assert operator.post(url, {"act": "resume"}, headers=HTMX).status_code == 409
+    assert operator.post(url, {"command": "resume"}, headers=HTMX).status_code == 409
 
 
 def test_redrive_command(dead_letters: FakeDeadLetters) -> None:

@@ -90,7 +90,7 @@ def test_metrics_with_future_timestamps_are_not_current(
     now: datetime, row: Cluster, fake: FakeCluster
 ) -> None:
     columns = Columns()
-    columns.put("", {"answers": 1.0})
+    columns.put("", {"reachable": 1.0})
     LatestValues.objects.create(
         cluster=row,
         kind="cluster",

@@ -264,7 +264,7 @@ def test_signing_in_through_the_proxy(production: Production) -> None:
     assert status == 200
     assert "max-age=31536000" in headers["Strict-Transport-Security"]
     assert "script-src 'self'" in headers["Content-Security-Policy"]
-    events = production.manage("audit", "export", "--kind", "people.signed-in")
+    events = production.manage("audit", "export", "--kind", "users.signed-in")
     # the address from the proxy, not the one that the client forged (6.6.6.6)
     assert '"address": "127.0.0.1"' in events
     production.manage("audit", "verify")

@@ -71,8 +71,8 @@ def signals(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[tuple[st
 def stage_result(node: str, **overrides: Any) -> dict[str, Any]:
     """Return the result of one drill stage."""
     probe = {
-        "led_by": node,
-        "touched": True,
+        "leader": node,
+        "is_affected": True,
         "confirmed": 450,
         "delivered": 450,
         "lost": 0,
@@ -80,9 +80,9 @@ def stage_result(node: str, **overrides: Any) -> dict[str, Any]:
         "unflagged": 0,
         "unavailable_ms": 700.0,
         "delivery_gap_ms": 710.0,
-        "trouble": "",
+        "last_error": "",
     }
-    untouched_probe = {**probe, "led_by": "another", "touched": False, "unavailable_ms": 12.0}
+    untouched_probe = {**probe, "leader": "another", "is_affected": False, "unavailable_ms": 12.0}
     return {
         "node": node,
         "fault": "pause",
@@ -162,7 +162,7 @@ def test_transfer_drill_is_planned_confirmed_and_sent_to_a_worker(
     [
         ({"fault": "kill"}, "Type node1 to confirm"),
         ({"fault": "kill", "typed": "node2"}, "Type node1 to confirm"),
-        ({"fault": "transfer", "seen": "another"}, "Nothing was changed"),
+        ({"fault": "transfer", "fingerprint": "another"}, "Nothing was changed"),
         ({"fault": "explode"}, "The fault must be one of"),
         ({"fault": "transfer", "lost": "-1"}, "greater than or equal to 0"),
         ({"fault": "transfer", "unavailable_s": "nan"}, "Enter a number"),
@@ -275,7 +275,7 @@ def test_cluster_drill_runs_one_node_at_a_time(
     assert runs == 4
     assert [stage["node"] for stage in operation.result["stages"]] == ["node1", "node2", "node3"]
     assert operation.result["confirmed"] == 2700
-    assert (operation.result["unavailable_ms"], operation.result["elsewhere_ms"]) == (700.0, 12.0)
+    assert (operation.result["unavailable_ms"], operation.result["other_nodes_ms"]) == (700.0, 12.0)
     assert operation.result["verdict"]["met"]
     assert operation.result["versions"]["nodes"]["node1"] == "0.1.0"
     assert operation.step.startswith("Objective met.")

@@ -116,7 +116,13 @@ class FakeDeadLetters(DeadLetters):
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
         self.calls.append(
-            {"first": first, "onward": target, "unsure": is_possible_duplicate, "edit": edit, "watch": watch}
+            {
+                "first": first,
+                "onward": target,
+                "is_possible_duplicate": is_possible_duplicate,
+                "edit": edit,
+                "watch": watch,
+            }
         )
         taken = self._take(selector, first, min(count, 2))
         returned, self.dead_lettered_again = self.dead_lettered_again, 0

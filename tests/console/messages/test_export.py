@@ -87,7 +87,7 @@ def test_export_is_planned_run_and_downloaded(operator: Client, dead_letters: Fa
     url = f"/clusters/local/operations/{operation.pk}/"
     assert f"{url}messages.jsonl" in operator.get(url).content.decode()
     assert [line["position"] for line in download_lines(operator, operation)] == [5, 6, 7]
-    download_event = Event.objects.get(kind="exports.taken")
+    download_event = Event.objects.get(kind="exports.downloaded")
     assert (download_event.actor, download_event.operation) == ("the-operator", operation.pk)
     assert verify().problems == []
 
@@ -98,7 +98,7 @@ def test_only_operators_get_the_file(
     operation = run_to_end(start_export(operator))
     viewer = login_as("viewer")
     assert viewer.get(f"/clusters/local/operations/{operation.pk}/messages.jsonl").status_code == 403
-    assert not Event.objects.filter(kind="exports.taken").exists()
+    assert not Event.objects.filter(kind="exports.downloaded").exists()
 
 
 def test_export_resumes_after_a_partial_write(operator: Client, dead_letters: FakeDeadLetters) -> None:

@@ -306,7 +306,7 @@ def test_replay_runs_to_completion(operator: Client, retained: FakeRetained) -> 
 
 
 def test_a_changed_plan_is_shown_again(operator: Client, retained: FakeRetained) -> None:
-    response = operator.post(REPLAY_URL, form(seen="10-60-49"))
+    response = operator.post(REPLAY_URL, form(fingerprint="10-60-49"))
     assert response.status_code == 409
     assert "Review the new plan" in response.content.decode()
     assert not Operation.objects.exists()

@@ -411,7 +411,7 @@ def test_a_move_ends_only_after_the_source_stayed_empty_without_a_shovel(
     def poll(second: int, **statistics: Any) -> tuple[bool, bool]:
         fake.put(queue("orders", **statistics))
         monkeypatch.setattr(time, "time", lambda: started_at + second)
-        return next(polls).cursor["over"], bool(shop.fake_shovels.routes)
+        return next(polls).cursor["is_finished"], bool(shop.fake_shovels.routes)
 
     assert [poll(1), poll(20)] == [(False, True), (False, False)]
     assert poll(30, messages=1, ready=1) == (False, True)
@@ -495,7 +495,7 @@ def test_temporary_password_is_stable_across_versions(
     target = Cluster.objects.get(slug="shop")
     settings.SECRET_KEY = "k" * 50
     params = move_shovels.MoveParameters.load(
-        {"vhost": "/", "to_cluster": "shop", "to_vhost": "/", "move": "abc", "inward": True}
+        {"vhost": "/", "to_cluster": "shop", "to_vhost": "/", "move": "abc", "runs_in_destination": True}
     )
     link = move_shovels.ShovelLink(fake, target, params)
     password = "514ebe89b6f96d778991823aab0d2a2436df110a647682676c1ab95e49e734a0"

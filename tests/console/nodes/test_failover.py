@@ -113,12 +113,12 @@ def test_confirmed_failover_runs_and_is_recorded(operator: Client, fake: FakeClu
 
 
 def test_stale_plan_is_shown_again(operator: Client, fake: FakeCluster) -> None:
-    plan_token = operator.get(FAILOVER_URL).context["seen"]
+    plan_token = operator.get(FAILOVER_URL).context["fingerprint"]
     fake.queues["/", "hello"] = queue("hello", leader="node2", term=4)
-    response = operator.post(FAILOVER_URL, {"target": "node3", "seen": plan_token}, headers=HTMX)
+    response = operator.post(FAILOVER_URL, {"target": "node3", "fingerprint": plan_token}, headers=HTMX)
     assert response.status_code == 409
     assert "Nothing was changed" in response.content.decode()
-    assert response.context["seen"] != plan_token
+    assert response.context["fingerprint"] != plan_token
     assert fake.transfers == []
     assert not Operation.objects.exists()
 
@@ -174,7 +174,7 @@ def test_abandoned_operations_fail_after_a_timeout(row: Cluster) -> None:
 @pytest.mark.parametrize(
     ("url", "form", "message"),
     [
-        (FAILOVER_URL, {"seen": "another"}, "没有做任何更改"),
+        (FAILOVER_URL, {"fingerprint": "another"}, "没有做任何更改"),
         ("/clusters/local/dead-letters/~2F/hello/redrive/", {"rate": "fast"}, "应为不超过"),
     ],
 )

@@ -138,13 +138,13 @@ def test_rebalance_spreads_leaders_evenly(row: Cluster, fake: FakeCluster) -> No
 
 
 def test_auto_rebalance_can_be_toggled(row: Cluster, fake: FakeCluster, operator: Client) -> None:
-    form = get_form_data(operator, "nodes/balance/automatic/", reason="calm")
+    form = get_form_data(operator, "nodes/rebalance/automatic/", reason="calm")
     assert form["enabled"] == ""
-    response = operator.post(f"{CLUSTER_URL}nodes/balance/automatic/", form)
+    response = operator.post(f"{CLUSTER_URL}nodes/rebalance/automatic/", form)
     assert response.status_code == 302
     assert not fake.node_control().automatic
     assert Operation.objects.get().reason == "calm"
-    assert get_form_data(operator, "nodes/balance/automatic/")["enabled"] == "1"
+    assert get_form_data(operator, "nodes/rebalance/automatic/")["enabled"] == "1"
 
 
 def test_new_replica_catches_up_before_the_old_one_is_removed(row: Cluster, fake: FakeCluster) -> None:
@@ -360,10 +360,10 @@ def test_pages_show_an_upgrade_and_ask_for_the_version(operator: Client, fake: F
     )
     assert "Machines run different versions" in operator.get(nodes).content.decode()
     assert "The plan appears here as you fill in the form" in operator.get(url).content.decode()
-    preview = operator.post(url, {"look": "1", "version": "0.1"}).content.decode()
+    preview = operator.post(url, {"dry_run": "1", "version": "0.1"}).content.decode()
     assert "The machines will be upgraded in this order: 10.0.0.1." in preview
-    [plan_token] = re.findall(r'name="seen" value="(\w+)"', preview)
-    operator.post(url, {"version": "0.1", "seen": plan_token})
+    [plan_token] = re.findall(r'name="fingerprint" value="(\w+)"', preview)
+    operator.post(url, {"version": "0.1", "fingerprint": plan_token})
     for _ in range(2):
         worker.run_slice(Operation.objects.get().pk, 0)
     assert "On 10.0.0.1, stop mqconsole and restart it with 0.1" in operator.get(nodes).content.decode()
@@ -447,7 +447,7 @@ def test_destructive_node_operation_requires_the_name_and_a_reason(
     for extra, message in (
         ({}, "Type node2"),
         ({"typed": "node2"}, "Enter a reason"),
-        ({"typed": "node2", "seen": "x"}, "has changed"),
+        ({"typed": "node2", "fingerprint": "x"}, "has changed"),
     ):
         response = operator.post(CLUSTER_URL + path, form | extra, headers=HTMX)
         assert (response.status_code, message in response.content.decode()) == (409, True)

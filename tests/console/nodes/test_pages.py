@@ -169,7 +169,7 @@ def test_overview_offers_remedies_to_operators(operator: Client, viewer: Client,
     fake.put(node(2, state="draining"), node(3, state="down"))
     html = get_html(operator, "")
     assert "node2 is drained for maintenance" in html
-    assert "nodes/node2/return/" in html
+    assert "nodes/node2/resume/" in html
     assert f'href="{CLUSTER_URL}nodes/node3/"' in html
     assert 'class="can-operate"' in html
     assert 'class="can-operate"' not in get_html(viewer, "")

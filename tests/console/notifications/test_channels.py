@@ -109,7 +109,8 @@ def test_secrets_are_never_shown(admin: Client, hook: Webhook) -> None:
     session.save()
     reauthentication = admin.post(url("channel-add", "webhook"), webhook_form(hook))
     invalid = admin.post(
-        url("channel-add", "webhook"), {**webhook_form(hook, name=""), "proof_password": "a long password"}
+        url("channel-add", "webhook"),
+        {**webhook_form(hook, name=""), "reauthentication_password": "a long password"},
     )
     assert [reauthentication.status_code, invalid.status_code] == [409, 409]
     channel = create_webhook_channel(hook)
@@ -179,7 +180,7 @@ def test_disable_and_delete_channel(admin: Client, hook: Webhook) -> None:
     assert admin.post(delete, {"typed": "ops", "reason": ""}).status_code == 409
     assert admin.post(delete, {"typed": "ops", "reason": "gone"}).status_code == 302
     assert not Channel.objects.exists()
-    assert audit_event_kinds() == ["channels.switched-off", "channels.switched-on", "channels.deleted"]
+    assert audit_event_kinds() == ["channels.disabled", "channels.enabled", "channels.deleted"]
 
 
 def test_create_edit_and_preview_route(admin: Client) -> None:

@@ -182,7 +182,7 @@ def test_alert_resolved_before_delivery_sends_one_notification(hook: Webhook) ->
     sender.deliver_due()
     assert states() == [State.DROPPED, State.DELIVERED]
     notification = hook.notifications[-1]
-    assert (notification["event"], notification["firing_untold"]) == ("resolved", True)
+    assert (notification["event"], notification["firing_undelivered"]) == ("resolved", True)
 
 
 def test_notification_of_a_rolled_back_transaction_is_not_sent(hook: Webhook) -> None:
@@ -581,7 +581,7 @@ def test_apprise_sends_without_following_redirects(hook: Webhook, monkeypatch: p
     assert chat_process.handle_request(request, allowed_schemes) == {
         "ok": True,
         "detail": "accepted by JSON",
-        "lasting": False,
+        "is_permanent": False,
     }
     assert hook.requests[-1].json["message"] == "does not run"
     assert not chat_process.handle_request(request)["ok"], "the json:// scheme must be allowed only in tests"

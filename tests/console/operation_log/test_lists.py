@@ -55,8 +55,8 @@ def body(response: Any) -> str:
         ("?kind=purge", {"orders"}),
         ("?kind=nonsense", {"orders", "invoices", "nightly"}),
         ("?state=failed", {"invoices"}),
-        ("?who=-", {"nightly"}),
-        ("?who=the-admin", {"orders", "invoices"}),
+        ("?user=-", {"nightly"}),
+        ("?user=the-admin", {"orders", "invoices"}),
         ("?q=audit+year", {"invoices"}),
         ("?q=inv*s", {"invoices"}),
         ("?q=voices*", set()),
@@ -97,12 +97,12 @@ def test_operations_are_exported(create_operation: Callable[..., Operation], vie
     ]
     response = viewer.get(OPERATIONS_URL + "export.jsonl?kind=purge")
     assert "attachment" in response.headers["Content-Disposition"]
-    assert [json.loads(line)["who"] for line in body(response).splitlines()] == ["the-admin"]
+    assert [json.loads(line)["user"] for line in body(response).splitlines()] == ["the-admin"]
 
 
 def test_audit_page_shows_an_intact_chain(row: Cluster, login_as: Callable[[str], Client]) -> None:
     client = login_as("admin")
-    chain.append("people.signed-in", "ada")
+    chain.append("users.signed-in", "ada")
     html = client.get(AUDIT_URL).content.decode()
     assert "none changed or missing" in html
     assert "users: signed in" in html
@@ -114,7 +114,7 @@ def test_audit_page_shows_an_intact_chain(row: Cluster, login_as: Callable[[str]
 def test_audit_page_reports_a_deleted_event(row: Cluster, login_as: Callable[[str], Client]) -> None:
     client = login_as("admin")
     for name in ("ada", "grace", "barbara"):
-        chain.append("people.signed-in", name)
+        chain.append("users.signed-in", name)
     deleted = Event.objects.get(subject="grace")
     with connection.cursor() as cursor:
         cursor.execute("DELETE FROM audit_event WHERE seq = %s", [deleted.seq])
@@ -129,7 +129,7 @@ def test_long_chain_is_verified_on_request(
 ) -> None:
     client = login_as("admin")
     monkeypatch.setattr(chain, "MAX_AUTO_VERIFY_EVENTS", 0)
-    chain.append("people.signed-in", "ada")
+    chain.append("users.signed-in", "ada")
     assert "has not been verified" in client.get(AUDIT_URL).content.decode()
     client.post(reverse("audit-verify", args=("local",)))
     assert "none changed or missing" in client.get(AUDIT_URL).content.decode()
@@ -137,7 +137,7 @@ def test_long_chain_is_verified_on_request(
 
 def test_audit_export_includes_digests(row: Cluster, login_as: Callable[[str], Client]) -> None:
     client = login_as("admin")
-    event = chain.append("people.signed-in", "ada")
+    event = chain.append("users.signed-in", "ada")
     lines = body(client.get(AUDIT_URL + "export.jsonl?q=ada")).splitlines()
     assert [json.loads(line)["digest"] for line in lines] == [event.digest]
     assert event.digest in body(client.get(AUDIT_URL + "export.csv"))

@@ -289,8 +289,8 @@ def admin(login_as: Callable[[str], Client]) -> Client:
 def open_dialog(client: Client, url: str, **query: str) -> dict[str, Any]:
     fields = _Form(client.get(url, query).content.decode()).fields
     return {
-        **{name: value for name, value in fields.items() if name != "seen"},
-        "proof_password": "a long password",
+        **{name: value for name, value in fields.items() if name != "fingerprint"},
+        "reauthentication_password": "a long password",
     }
 
 

@@ -43,7 +43,7 @@ COLLECTOR_METRICS = (
     "archive_lag",
     "backup_age",
     "backup_overdue",
-    "backup_unproven",
+    "backup_unverified",
     "backups_damaged",
     "dead_letters",
 )

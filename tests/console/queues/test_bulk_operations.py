@@ -35,7 +35,7 @@ def get_plan_context(client: Client, **fields: str) -> Any:
 
 def test_select_all_is_offered_when_the_list_has_multiple_pages(client: Client) -> None:
     html = client.get(reverse("queues", args=("local",)), {"q": "jobs"}).content.decode()
-    assert 'name="fit" value="q=jobs"' in html
+    assert 'name="filters" value="q=jobs"' in html
     assert "Select matching queues on all pages" in html
     assert (
         "on all pages" not in client.get(reverse("queues", args=("local",)), {"q": "mail"}).content.decode()
@@ -43,19 +43,31 @@ def test_select_all_is_offered_when_the_list_has_multiple_pages(client: Client) 
 
 
 def test_small_selection_runs_immediately(client: Client, fake: FakeCluster) -> None:
-    context = get_plan_context(client, fit="q=mail")
+    context = get_plan_context(client, filters="q=mail")
     assert context["confirm_text"] == "10 queues"
-    form = {"all": "1", "fit": "q=mail", "seen": context["seen"], "typed": "10 queues", "reason": "full"}
+    form = {
+        "all": "1",
+        "filters": "q=mail",
+        "fingerprint": context["fingerprint"],
+        "typed": "10 queues",
+        "reason": "full",
+    }
     assert client.post(PURGE_URL, form).status_code == 302
     assert len(fake.topology().purged) == 10
     assert Operation.objects.get().kind == "purge"
 
 
 def test_large_selection_runs_in_a_worker(client: Client, fake: FakeCluster) -> None:
-    context = get_plan_context(client, fit="q=jobs")
+    context = get_plan_context(client, filters="q=jobs")
     assert context["confirm_text"] == "260 queues"
     assert "520 ready messages (0 B) in 260 queues" in context["plan"].lines[0]
-    form = {"all": "1", "fit": "q=jobs", "seen": context["seen"], "typed": "260 queues", "reason": "full"}
+    form = {
+        "all": "1",
+        "filters": "q=jobs",
+        "fingerprint": context["fingerprint"],
+        "typed": "260 queues",
+        "reason": "full",
+    }
     response = client.post(PURGE_URL, form)
     operation = Operation.objects.get()
     assert response.headers["Location"] == reverse("operation", args=("local", operation.pk))
@@ -68,16 +80,24 @@ def test_large_selection_runs_in_a_worker(client: Client, fake: FakeCluster) -> 
 
 
 def test_new_matching_queue_invalidates_the_plan(client: Client, fake: FakeCluster) -> None:
-    context = get_plan_context(client, fit="q=mail")
+    context = get_plan_context(client, filters="q=mail")
     fake.put(queue("mail-late", ready=1, messages=1))
-    form = {"all": "1", "fit": "q=mail", "seen": context["seen"], "typed": "11 queues", "reason": "full"}
+    form = {
+        "all": "1",
+        "filters": "q=mail",
+        "fingerprint": context["fingerprint"],
+        "typed": "11 queues",
+        "reason": "full",
+    }
     assert client.post(PURGE_URL, form).status_code == 409
     assert not fake.topology().purged
 
 
 @pytest.mark.parametrize("filter_query", ["q=nothing-like-that", "q=%00"])
 def test_empty_selection_is_reported(client: Client, filter_query: str) -> None:
-    assert "No queue matches" in client.post(PURGE_URL, {"all": "1", "fit": filter_query}).content.decode()
+    assert (
+        "No queue matches" in client.post(PURGE_URL, {"all": "1", "filters": filter_query}).content.decode()
+    )
 
 
 def test_failures_are_counted_and_missing_queue_counts_as_done_on_retry(fake: FakeCluster) -> None:
@@ -91,9 +111,9 @@ def test_failures_are_counted_and_missing_queue_counts_as_done_on_retry(fake: Fa
                 return 5
 
     params = {"queues": [["/", name] for name in "abc"]}
-    for unsure, done, problem_count in ((False, 1, 2), (True, 2, 1)):
+    for was_interrupted, done, problem_count in ((False, 1, 2), (True, 2, 1)):
         kind = BackgroundBulkOperation(_StubPurge(purge_queue))
-        steps = list(_run_steps(kind, fake, Job(1, kind.load(params), was_interrupted=unsure)))
+        steps = list(_run_steps(kind, fake, Job(1, kind.load(params), was_interrupted=was_interrupted)))
         assert steps[-1]["done"] == done
         assert len(list(kind.verify_result(fake, kind.load(params), steps[-1]))) == problem_count
 

@@ -34,7 +34,7 @@ def url_for(name: str, *args: str | int) -> str:
 def submit_dialog(client: Client, at: str, **fields: Any) -> Operation | str:
     """Open and submit a dialog. Return the new operation, or the page text if the form is rejected."""
     dialog = client.get(at, fields)
-    response = client.post(at, {"seen": dialog.context.get("seen", ""), **fields})
+    response = client.post(at, {"fingerprint": dialog.context.get("fingerprint", ""), **fields})
     if response.status_code != 302:
         return plain_text(response.content.decode())
     return Operation.objects.latest("pk")

@@ -32,12 +32,12 @@ from tests.console.ui.test_pages import get_html, plain_text, queue_names
         ("?type=replicated&q=o", ["hello", "invoices", "orders"]),
         ("?policy=ha", ["orders"]),
         ("?policy=-&backlog=1", ["dead", "hello"]),
-        ("?died=1", ["dead"]),
-        ("?unread=1&backlog=1&sort=-messages", ["dead"]),
+        ("?dead_lettered=1", ["dead"]),
+        ("?no_consumers=1&backlog=1&sort=-messages", ["dead"]),
         ("?behind=1", ["invoices"]),
         ("?state=electing", []),
         ("?sort=-ready", ["hello", "dead", "invoices", "memory", "orders"]),
-        ("?type=nonsense&state=nonsense&unread=2", ["dead", "hello", "invoices", "memory", "orders"]),
+        ("?type=nonsense&state=nonsense&no_consumers=2", ["dead", "hello", "invoices", "memory", "orders"]),
     ],
 )
 def test_queues_are_filtered_and_sorted(
@@ -100,7 +100,7 @@ def test_ten_thousand_queues_render_quickly(
 ) -> None:
     """Print the rendering time (target: 100 ms). It is not asserted, because the machine may be busy."""
     fake.queues = {item.key: item for item in many_queues(10_000)}
-    query = "?sort=-ready&q=service&policy=ha&unread=1"
+    query = "?sort=-ready&q=service&policy=ha&no_consumers=1"
     get_html(viewer, "queues", query=query)
     state = QueuesPage(Cluster.objects.get(slug="local"), "/clusters/local/queues/", {}, QueryDict()).state
     for key, item in state.queues.items():

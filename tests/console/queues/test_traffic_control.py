@@ -77,7 +77,7 @@ def test_request_cannot_name_another_user(row: Cluster) -> None:
 def test_large_selection_is_paused_by_a_worker(client: Client, fake: FakeCluster) -> None:
     names = [f"jobs-{number}" for number in range(MAX_INLINE_QUEUES + 1)]
     fake.put(*map(queue, names))
-    confirm(client, url("queues-pause"), {"all": "1", "fit": "q=jobs", "reason": "outage"})
+    confirm(client, url("queues-pause"), {"all": "1", "filters": "q=jobs", "reason": "outage"})
     worker.run_to_completion(Operation.objects.get(kind="pause-queue-many"))
     assert {gate_of(fake, name).pause_reason for name in names} == {"outage"}
     assert not fake.queue("/", "hello").is_paused

@@ -26,7 +26,7 @@ def admin(row: Cluster, fake: FakeCluster, login_as: Callable[[str], Client]) ->
 
 
 def extract_plan_token(html: str) -> str:
-    return html.partition('name="seen" value="')[2].partition('"')[0]
+    return html.partition('name="fingerprint" value="')[2].partition('"')[0]
 
 
 @pytest.mark.django_db
@@ -57,10 +57,10 @@ def test_retention_outside_the_bounds_is_rejected(kind: str, duration: timedelta
 
 def test_longer_retention_needs_no_typed_confirmation(admin: Client) -> None:
     form = {"samples_1s": "2", "samples_1s-unit": "hours"}
-    plan = admin.post(SET_URL, {**form, "look": "1"}).content.decode()
+    plan = admin.post(SET_URL, {**form, "dry_run": "1"}).content.decode()
     assert "1 h → 2 h" in plan
     assert "data-confirm-text" not in plan
-    assert admin.post(SET_URL, {**form, "seen": extract_plan_token(plan)}).status_code == 302
+    assert admin.post(SET_URL, {**form, "fingerprint": extract_plan_token(plan)}).status_code == 302
     assert retention_period("samples_1s") == timedelta(hours=2)
     assert "2 h" in admin.get(reverse("settings-retention", args=("local",))).content.decode()
     assert AuditEvent.objects.filter(subject__startswith="set-retention").exists()
@@ -72,9 +72,9 @@ def test_shorter_retention_requires_typed_confirmation_and_a_reason(admin: Clien
         started = now - timedelta(days=age)
         Event.objects.create(cluster=row, severity="info", subject=str(age), text="x", started=started)
     form = {"events": "30", "events-unit": "days"}
-    plan = admin.post(SET_URL, {**form, "look": "1"}).content.decode()
+    plan = admin.post(SET_URL, {**form, "dry_run": "1"}).content.decode()
     assert "Resolved problems: data older than 30 d will be permanently deleted" in plan
-    form_data = {**form, "seen": extract_plan_token(plan)}
+    form_data = {**form, "fingerprint": extract_plan_token(plan)}
     for incomplete in ({}, {"typed": "delete"}, {"typed": "drop", "reason": "full"}):
         assert admin.post(SET_URL, {**form_data, **incomplete}).status_code == 409
     assert retention_period("events") == timedelta(days=90)
@@ -91,9 +91,9 @@ def test_shorter_retention_requires_typed_confirmation_and_a_reason(admin: Clien
 def test_change_requires_a_current_plan(admin: Client) -> None:
     form = {"samples_1s": "2", "samples_1s-unit": "hours"}
     assert "confirm again" in admin.post(SET_URL, form).content.decode()
-    plan = admin.post(SET_URL, {**form, "look": "1"}).content.decode()
+    plan = admin.post(SET_URL, {**form, "dry_run": "1"}).content.decode()
     save_retention({"samples_1s": timedelta(hours=3)})
-    assert admin.post(SET_URL, {**form, "seen": extract_plan_token(plan)}).status_code == 409
+    assert admin.post(SET_URL, {**form, "fingerprint": extract_plan_token(plan)}).status_code == 409
     assert retention_period("samples_1s") == timedelta(hours=3)
     assert not Operation.objects.exists()
 

@@ -78,14 +78,17 @@ def test_destructive_operation_requires_reauthentication_after_stale_login(
     assert not Operation.objects.exists()
     for wrong in ("", "wrong"):
         assert (
-            operator.post(DISCARD_URL, FORM | {"proof_password": wrong}, headers=headers).status_code == 409
+            operator.post(
+                DISCARD_URL, FORM | {"reauthentication_password": wrong}, headers=headers
+            ).status_code
+            == 409
         )
     assert not Operation.objects.exists()
     # A page carries the original fields. With htmx, the browser repeats the original request instead.
     html = response.content.decode()
     resubmitted = dict(re.findall(r'<textarea name="(\w+)" hidden>\n([^<]*)</textarea>', html))
     assert resubmitted == ({} if htmx else FORM)
-    confirm(operator, DISCARD_URL, FORM | {"proof_password": PASSWORD}, headers=headers)
+    confirm(operator, DISCARD_URL, FORM | {"reauthentication_password": PASSWORD}, headers=headers)
     assert Operation.objects.get().reason == "old"
     Operation.objects.update(state="done")
     confirm(operator, DISCARD_URL, FORM, headers=headers)  # the authentication is now recent
@@ -144,22 +147,24 @@ def test_django_admin_requires_reauthentication(
     client, anna = login_as("admin"), create_user("viewer")
     age_authentication(client, 301)
     form = {"action": "disable", "_selected_action": [anna.pk]}
-    assert b"Re-authenticate" in client.post("/admin/people/user/", form).content
+    assert b"Re-authenticate" in client.post("/admin/accounts/user/", form).content
     anna.refresh_from_db()
     assert anna.is_active
-    assert client.get("/admin/people/user/").status_code == 200
-    assert client.get("/admin/people/user/add/").headers["Location"].startswith("/account/proof/")
+    assert client.get("/admin/accounts/user/").status_code == 200
+    assert client.get("/admin/accounts/user/add/").headers["Location"].startswith("/account/reauthenticate/")
     response = client.post(
-        f"/admin/people/user/{anna.pk}/password/", {"password1": "canary-1", "password2": "canary-1"}
+        f"/admin/accounts/user/{anna.pk}/password/", {"password1": "canary-1", "password2": "canary-1"}
     )
     assert b"canary" not in response.content
-    client.post("/admin/people/user/", form | {"proof_password": PASSWORD})
+    client.post("/admin/accounts/user/", form | {"reauthentication_password": PASSWORD})
     anna.refresh_from_db()
     assert not anna.is_active
 
 
 def test_reauthentication_page_has_no_open_redirect(operator: Client) -> None:
-    response = operator.post("/account/proof/?next=https://evil.example/", {"proof_password": PASSWORD})
+    response = operator.post(
+        "/account/reauthenticate/?next=https://evil.example/", {"reauthentication_password": PASSWORD}
+    )
     assert response.headers["Location"] in ("/", "/clusters/local/")
 
 
@@ -211,8 +216,10 @@ def test_login_does_not_reveal_which_usernames_exist(create_user: Callable[[str]
 def test_reauthentication_is_throttled(operator: Client, settings: Any) -> None:
     settings.MQ_LOGIN_FAILURES = 5
     for _ in range(6):
-        operator.post("/account/proof/", {"proof_password": "wrong"})
-    assert operator.post("/account/proof/", {"proof_password": PASSWORD}).status_code == 409
+        operator.post("/account/reauthenticate/", {"reauthentication_password": "wrong"})
+    assert (
+        operator.post("/account/reauthenticate/", {"reauthentication_password": PASSWORD}).status_code == 409
+    )
 
 
 @pytest.mark.parametrize(
@@ -259,7 +266,7 @@ def test_admin_ends_all_sessions_of_a_user(
     user_client = Client()
     user_client.force_login(anna)
     assert user_client.get("/clusters/local/").status_code == 200
-    admin.post("/admin/people/user/", {"action": "end_sessions", "_selected_action": [anna.pk]})
+    admin.post("/admin/accounts/user/", {"action": "end_sessions", "_selected_action": [anna.pk]})
     assert user_client.get("/clusters/local/").status_code == 302
 
 
@@ -267,7 +274,7 @@ def test_password_reset_link_works_once(
     login_as: Callable[[str], Client], create_user: Callable[[str], User]
 ) -> None:
     admin, anna = login_as("admin"), create_user("viewer")
-    page = admin.post("/admin/people/user/", {"action": "reset_password", "_selected_action": [anna.pk]})
+    page = admin.post("/admin/accounts/user/", {"action": "reset_password", "_selected_action": [anna.pk]})
     link = re.findall(r"<code>http://testserver(/account/reset/[^<]+)</code>", page.content.decode())[0]
     # the old password stops working immediately
     assert attempt_login(anna.username, PASSWORD).status_code == 200
@@ -297,7 +304,7 @@ def test_database_backup_contains_no_usable_session_or_reset_secret(
     for secret in (client.cookies["sessionid"].value, anna.session_salt):
         assert secret.encode() not in copy.read_bytes()
     with closing(sqlite3.connect(copy)) as stolen:
-        [(anna.session_salt,)] = stolen.execute("SELECT session_salt FROM people_user")
+        [(anna.session_salt,)] = stolen.execute("SELECT session_salt FROM accounts_user")
     assert not link_works()
 
 
@@ -315,7 +322,7 @@ def totp_code(secret: str) -> str:
 
 def set_up_second_factor(client: Client) -> str:
     """Set up a second factor through the UI and return its secret."""
-    client.post("/account/proof/", {"proof_password": PASSWORD})
+    client.post("/account/reauthenticate/", {"reauthentication_password": PASSWORD})
     page = client.get("/account/second-factor/totp/activate/").content.decode()
     secret = re.findall(r"<code>([A-Z2-7]{16,})</code>", page)[0]
     response = client.post("/account/second-factor/totp/activate/", {"code": totp_code(secret)})
@@ -386,9 +393,9 @@ def test_an_admin_resets_a_lost_factor(
     client = Client()
     client.force_login(anna)
     set_up_second_factor(client)
-    admin.post("/admin/people/user/", {"action": "reset_second_factor", "_selected_action": [anna.pk]})
+    admin.post("/admin/accounts/user/", {"action": "reset_second_factor", "_selected_action": [anna.pk]})
     assert not Authenticator.objects.exists()
-    assert Event.objects.filter(kind="people.factor-removed", actor="the-admin").exists()
+    assert Event.objects.filter(kind="users.factor-removed", actor="the-admin").exists()
     assert attempt_login(anna.username, PASSWORD).headers["Location"] != reverse("mfa_authenticate")
 
 

@@ -162,8 +162,8 @@ def test_get_requests_change_nothing(
     client = login_as("admin")
     before = _snapshot_state(fake)
     for _, path, _ in URLS:
-        client.get(f"{path}?act=cancel&confirm=1&typed=hello&seen=node1-3&plan=1")
-    for path in ("/admin/", "/admin/people/user/", f"/admin/people/user/{User.objects.get().pk}/delete/"):
+        client.get(f"{path}?command=cancel&confirm=1&typed=hello&fingerprint=node1-3&plan=1")
+    for path in ("/admin/", "/admin/accounts/user/", f"/admin/accounts/user/{User.objects.get().pk}/delete/"):
         client.get(path + "?action=disable")
     assert client.get("/").status_code == 302
     assert client.get("/").headers["Location"].startswith("/clusters/")  # still signed in
@@ -190,15 +190,15 @@ def test_forms_without_csrf_token_are_rejected(row: Cluster, create_user: Callab
             for header in ({}, {"HX-Request": "true"}):
                 status = client.post(path, {"a": "b"}, headers=header).status_code
                 assert status in (403, 405), (path, status)
-    for path in ("/admin/people/user/add/", "/admin/people/user/", "/admin/brokers/cluster/add/"):
+    for path in ("/admin/accounts/user/add/", "/admin/accounts/user/", "/admin/brokers/cluster/add/"):
         assert client.post(path, {"a": "b"}).status_code == 403, path
 
 
 ADMIN_URLS: Final = (
     "/admin/",
-    "/admin/people/user/",
-    "/admin/people/user/add/",
-    "/admin/people/apitoken/",
+    "/admin/accounts/user/",
+    "/admin/accounts/user/add/",
+    "/admin/accounts/apitoken/",
     "/admin/auth/group/",
     "/admin/brokers/brokeruser/",
     "/admin/brokers/cluster/",

@@ -126,8 +126,8 @@ def test_error_page_shows_the_request_id(
 def test_audit_events_include_the_request_id(row: Cluster, operator: Client) -> None:
     request_id = "request-0001"
     url = reverse("failover", args=("local", "/", "hello"))
-    plan_token = operator.get(url).context["seen"]
-    operator.post(url, {"target": "node2", "seen": plan_token}, headers={"X-Request-ID": request_id})
+    plan_token = operator.get(url).context["fingerprint"]
+    operator.post(url, {"target": "node2", "fingerprint": plan_token}, headers={"X-Request-ID": request_id})
     events = [event for event in Event.objects.all() if event.parsed_details.get("request") == request_id]
     assert {event.kind for event in events} >= {"operation.confirmed", "operation.done"}
 

@@ -48,12 +48,12 @@ def values_of(
 def test_per_second_values_are_read_back_exactly(row: Cluster) -> None:
     collector = ManualCollector(row)
     collector.run(START, START + 150, lambda at: (ready("orders", at - START),))
-    result = store.read(row.pk, ORDERS, ["ready", "led"], START, START + 150)
+    result = store.read(row.pk, ORDERS, ["ready", "has_leader"], START, START + 150)
     assert result["ready"].at == [float(START + second) for second in range(150)]
     assert result["ready"].values == [float(second) for second in range(150)]
-    assert set(result["led"].values) == {1.0}
+    assert set(result["has_leader"].values) == {1.0}
     assert store.latest(row.pk, "queue").values["orders"]["ready"] == 149.0
-    assert store.latest(row.pk, "queue", ["led"]).values["orders"] == {"led": 1.0}
+    assert store.latest(row.pk, "queue", ["has_leader"]).values["orders"] == {"has_leader": 1.0}
 
 
 def test_unchanged_values_are_readable_without_being_rewritten(row: Cluster) -> None:
@@ -81,9 +81,9 @@ def test_values_are_unknown_during_outages_and_collector_gaps(row: Cluster) -> N
     restarted.run(START + 40, START + 50, lambda at: (ready("idle", 5),) if at == START + 40 else ())
     result = values_of(row, Subject("queue", "idle"), "ready", START, START + 50)
     assert result == [5.0] * 20 + [None] * 10 + [5.0] + [None] * 9 + [5.0] * 10
-    assert values_of(row, Subject("cluster", ""), "answers", START + 19, START + 31) == [1.0] + [0.0] * 10 + [
-        1.0
-    ]
+    assert values_of(row, Subject("cluster", ""), "reachable", START + 19, START + 31) == [1.0] + [
+        0.0
+    ] * 10 + [1.0]
 
 
 def test_message_age_grows_without_new_samples(row: Cluster) -> None:
@@ -244,7 +244,7 @@ def test_backup_metrics(row: Cluster) -> None:
     BackupSchedule.objects.create(cluster=row, created=seconds_ago(300), due=seconds_ago(50))
     assert backups.backup_metrics(row, now) == {
         "backup_age": 200,
-        "backup_unproven": 700,
+        "backup_unverified": 700,
         "backup_overdue": 50,
         "backups_damaged": 0,
     }

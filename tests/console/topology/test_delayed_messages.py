@@ -16,7 +16,7 @@ from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.messages import message
 
 EXCHANGE_URL = "/clusters/local/topology/exchanges/of/~2F/later/"
-WAITING_URL = f"{EXCHANGE_URL}waiting/"
+DELAYED_URL = f"{EXCHANGE_URL}delayed/"
 
 
 @pytest.fixture
@@ -44,29 +44,29 @@ def run_latest_operation() -> None:
 def test_delayed_messages_are_shown(delayed_cluster: FakeCluster, viewer: Client) -> None:
     html = viewer.get(EXCHANGE_URL).content.decode()
     assert "The next message is due at" in html
-    assert WAITING_URL in html
-    html = viewer.get(WAITING_URL).content.decode()
+    assert DELAYED_URL in html
+    html = viewer.get(DELAYED_URL).content.decode()
     assert "remind 2" in html
     assert "Release selected" not in html
-    assert "remind 2" not in viewer.get(f"{WAITING_URL}?search=remind+1").content.decode()
-    assert "remind 1" in viewer.get(f"{WAITING_URL}1/").content.decode()
-    assert viewer.get(f"{WAITING_URL}1/?download").content == b"remind 1"
-    assert viewer.get(f"{WAITING_URL}7/").status_code == 404
+    assert "remind 2" not in viewer.get(f"{DELAYED_URL}?search=remind+1").content.decode()
+    assert "remind 1" in viewer.get(f"{DELAYED_URL}1/").content.decode()
+    assert viewer.get(f"{DELAYED_URL}1/?download").content == b"remind 1"
+    assert viewer.get(f"{DELAYED_URL}7/").status_code == 404
 
 
 def test_release_selected_messages_and_discard_the_rest(
     delayed_cluster: FakeCluster, operator: Client
 ) -> None:
-    assert "Select at least one message" in operator.get(f"{WAITING_URL}release/?chosen=1").content.decode()
-    assert confirm(operator, f"{WAITING_URL}release/", {"position": ["0", "2"]}).status_code == 302
+    assert "Select at least one message" in operator.get(f"{DELAYED_URL}release/?selected=1").content.decode()
+    assert confirm(operator, f"{DELAYED_URL}release/", {"position": ["0", "2"]}).status_code == 302
     run_latest_operation()
     assert bodies(delayed_cluster, ("/", "released")) == ["remind 0", "remind 2"]
-    assert confirm(operator, f"{WAITING_URL}discard/", {"reason": "old"}).status_code == 409
+    assert confirm(operator, f"{DELAYED_URL}discard/", {"reason": "old"}).status_code == 409
     form = {"reason": "old", "typed": "later"}
-    assert confirm(operator, f"{WAITING_URL}discard/", form).status_code == 302
+    assert confirm(operator, f"{DELAYED_URL}discard/", form).status_code == 302
     run_latest_operation()
     assert bodies(delayed_cluster, ("/", "later", DELAYED)) == []
-    assert "has no delayed messages" in operator.get(f"{WAITING_URL}discard/").content.decode()
+    assert "has no delayed messages" in operator.get(f"{DELAYED_URL}discard/").content.decode()
 
 
 def test_deleting_the_exchange_warns_about_delayed_messages(

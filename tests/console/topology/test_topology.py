@@ -81,11 +81,11 @@ def test_pages_render_when_the_cluster_is_unavailable(viewer: Client, shop: Fake
 
 def _submit_dialog(client: Client, act: str, /, *args: str, query: str = "", **fields: str) -> int:
     url = reverse(act, args=("local", *args)) + query
-    plan_token = client.get(url).context.get("seen", "")
-    form = {"seen": plan_token, "reason": "a test", "password": "a long password", **fields}
+    plan_token = client.get(url).context.get("fingerprint", "")
+    form = {"fingerprint": plan_token, "reason": "a test", "password": "a long password", **fields}
     response = client.post(url, form)
     if response.status_code == 409 and not plan_token:  # the response showed the plan, so confirm it
-        response = client.post(url, {**form, "seen": response.context.get("seen", "")})
+        response = client.post(url, {**form, "fingerprint": response.context.get("fingerprint", "")})
     return response.status_code
 
 
@@ -137,7 +137,9 @@ def test_a_policy_is_planned_set_changed_and_deleted(operator: Client, shop: Fak
 def test_policy_plan_reports_how_many_messages_are_dropped(operator: Client, shop: FakeCluster) -> None:
     shop.put(queue("payments", ready=5500), queue("payments.old", ready=1200, dead_letter_exchange="dead"))
     fields = {"name": "few", "pattern": "^payments", "vhost": "/", "definition": "max-length: 1000"}
-    preview = operator.post(reverse("policy-set", args=("local",)), {**fields, "look": "1"}).content.decode()
+    preview = operator.post(
+        reverse("policy-set", args=("local",)), {**fields, "dry_run": "1"}
+    ).content.decode()
     assert "4,700 messages in 2 queues exceed the limit and will be dropped immediately" in preview
 
 

@@ -56,7 +56,7 @@ def test_forms_for_a_security_key(admin: tuple[User, Client], page: str) -> None
 
 def test_the_topic_permission_form_keeps_its_patterns(admin: tuple[User, Client]) -> None:
     _user, client = admin
-    form = {"vhost": "/", "exchange": "amq.topic", "write": "^orders", "read": "^invoices", "look": "1"}
+    form = {"vhost": "/", "exchange": "amq.topic", "write": "^orders", "read": "^invoices", "dry_run": "1"}
     html = client.post(reverse("topic-permission-set", args=("local", "guest")), form).content.decode()
     assert 'value="^orders"' in html
     assert 'value="^invoices"' in html

@@ -60,14 +60,14 @@ def test_second_condition_is_false_when_its_metric_is_missing() -> None:
 
 
 def test_most_metrics_are_unknown_for_down_or_leaderless_subjects() -> None:
-    assert not is_known("queue", {"led": 0.0}, "ready")
-    assert is_known("queue", {"led": 0.0}, "led")
-    assert is_known("queue", {"led": 0.0}, "replicas_missing")
+    assert not is_known("queue", {"has_leader": 0.0}, "ready")
+    assert is_known("queue", {"has_leader": 0.0}, "has_leader")
+    assert is_known("queue", {"has_leader": 0.0}, "replicas_missing")
     assert is_known("queue", {"ready": 0.0}, "ready")
     assert not is_known("node", {"up": 0.0}, "memory_share")
     assert is_known("node", {"up": 0.0}, "up")
-    assert not is_known("cluster", {"answers": 0.0}, "quorum")
-    assert is_known("cluster", {"answers": 0.0}, "backup_overdue")
+    assert not is_known("cluster", {"reachable": 0.0}, "quorum")
+    assert is_known("cluster", {"reachable": 0.0}, "backup_overdue")
 
 
 @given(st.floats(-1e4, 1e4), st.floats(0, 1e9))

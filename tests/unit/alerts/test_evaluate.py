@@ -18,12 +18,12 @@ READY = rule("s", "queue", "ready", threshold=10, clear_threshold=5)
 
 
 def make_snapshot(
-    answers: bool = True, hidden: Collection[str] = (), **queues: Mapping[str, float]
+    is_reachable: bool = True, hidden: Collection[str] = (), **queues: Mapping[str, float]
 ) -> MetricsSnapshot:
     return MetricsSnapshot(
         NOW,
-        answers,
-        {"queue": queues, "cluster": {"": {"answers": float(answers)}}},
+        is_reachable,
+        {"queue": queues, "cluster": {"": {"reachable": float(is_reachable)}}},
         unavailable_metrics=hidden,
     )
 
@@ -46,19 +46,19 @@ def test_findings_cover_matching_subjects_and_open_alerts() -> None:
 def test_findings_are_unknown_when_cluster_is_unreachable() -> None:
     findings = evaluate(
         READY,
-        make_snapshot(answers=False, a={"ready": 11.0}),
+        make_snapshot(is_reachable=False, a={"ready": 11.0}),
         OpenAlerts(firing={"a"}, pending={"b"}),
         no_history,
     )
     assert findings == [Finding("a", None, None), Finding("b", None, None)]
-    unreachable_rule = rule("s", "cluster", "answers", comparison="below", threshold=1)
-    assert evaluate(unreachable_rule, make_snapshot(answers=False), OpenAlerts(), no_history) == [
+    unreachable_rule = rule("s", "cluster", "reachable", comparison="below", threshold=1)
+    assert evaluate(unreachable_rule, make_snapshot(is_reachable=False), OpenAlerts(), no_history) == [
         Finding("", 0.0, True)
     ]
 
 
 def test_deleted_queue_is_gone_and_leaderless_queue_is_unknown() -> None:
-    state = make_snapshot(b={"ready": 0.0, "led": 0.0})
+    state = make_snapshot(b={"ready": 0.0, "has_leader": 0.0})
     findings = evaluate(READY, state, OpenAlerts(firing=("a", "b")), no_history)
     assert findings == [Finding("a", None, False, is_deleted=True), Finding("b", None, None)]
 

@@ -35,25 +35,25 @@ def test_one_node_down_explains_all_of_its_queues() -> None:
     assert find_causes([*effects, cause], NOW) == {effect.key: cause.key for effect in effects}
 
 
-@pytest.mark.parametrize("metric", ["led", "quorum", "replica_lag_seconds", "replicas_missing"])
+@pytest.mark.parametrize("metric", ["has_leader", "quorum", "replica_lag_seconds", "replicas_missing"])
 def test_node_down_explains_replication_alerts(metric: str) -> None:
     cause, effect = node_down(), member("queue", metric, "q")
     assert find_causes([cause, effect], NOW) == {effect.key: cause.key}
 
 
-@pytest.mark.parametrize("metric", ["led", "quorum"])
+@pytest.mark.parametrize("metric", ["has_leader", "quorum"])
 def test_leader_loss_outside_grace_period_has_another_cause(metric: str) -> None:
-    down = node_down(began=500.0)
-    for began, explained in (
+    down = node_down(started=500.0)
+    for started, explained in (
         (500 + CAUSE_GRACE_S, False),
         (499 + CAUSE_GRACE_S, True),
         (501 - CAUSE_GRACE_S, True),
         (400.0, False),
     ):
-        effect = member("queue", metric, "q", began=began)
+        effect = member("queue", metric, "q", started=started)
         assert find_causes([down, effect], NOW) == ({effect.key: down.key} if explained else {})
-    second_down = node_down("node3", began=800.0)
-    effect = member("queue", metric, "q", began=801.0)
+    second_down = node_down("node3", started=800.0)
+    effect = member("queue", metric, "q", started=801.0)
     assert find_causes([down, effect, second_down], NOW) == {effect.key: second_down.key}
 
 
@@ -66,12 +66,12 @@ def test_node_down_does_not_explain_traffic_alerts(metric: str) -> None:
 
 def test_a_lost_majority_explains_queues_but_not_the_nodes_that_are_down() -> None:
     lost, first, second = member("cluster", "quorum"), node_down("node1"), node_down("node2")
-    queue = member("queue", "led", "q")
+    queue = member("queue", "has_leader", "q")
     assert find_causes([queue, first, second, lost], NOW) == {queue.key: lost.key}
 
 
 def test_unreachable_cluster_explains_only_its_own_alerts() -> None:
-    cause = member("cluster", "answers")
+    cause = member("cluster", "reachable")
     own = [
         member("cluster", "quorum"),
         node_down(),
@@ -83,23 +83,23 @@ def test_unreachable_cluster_explains_only_its_own_alerts() -> None:
 
 
 def test_home_cluster_outage_explains_missing_task_heartbeats() -> None:
-    for metric in ("answers", "quorum"):
+    for metric in ("reachable", "quorum"):
         cause = member("cluster", metric)
-        beat = member("console", "silent", "beat", is_home=True)
-        collector = member("console", "silent", "collector", is_home=True)
+        beat = member("console", "heartbeat_age", "beat", is_home=True)
+        collector = member("console", "heartbeat_age", "collector", is_home=True)
         assert find_causes([cause, beat, collector], NOW) == {beat.key: cause.key}
 
 
 def test_missing_heartbeat_explains_dependent_alerts() -> None:
-    beat, checks = member("console", "silent", "beat"), member("console", "silent", "checks")
+    beat, checks = member("console", "heartbeat_age", "beat"), member("console", "heartbeat_age", "checks")
     assert find_causes([checks, beat], NOW) == {checks.key: beat.key}
-    collector = member("console", "silent", "collector")
+    collector = member("console", "heartbeat_age", "collector")
     absent = member("queue", "publish_rate", "q", rule_kind="absence")
     assert find_causes([collector, absent, beat], NOW) == {absent.key: collector.key}
 
 
 def test_leaderless_queue_explains_its_old_messages() -> None:
-    leaderless, old = member("queue", "led", "q"), member("queue", "oldest_age", "q")
+    leaderless, old = member("queue", "has_leader", "q"), member("queue", "oldest_age", "q")
     other = member("queue", "oldest_age", "p")
     assert find_causes([leaderless, old, other], NOW) == {old.key: leaderless.key}
 
@@ -115,7 +115,7 @@ def test_full_disk_explains_disk_forecast_on_same_node() -> None:
 def test_node_resource_alarm_explains_missing_console_heartbeat(metric: str) -> None:
     """The alarm blocks publishers, including the ones that publish the console's tasks."""
     alarm = member("node", metric, "node1")
-    beat, other = (member("console", "silent", "beat", is_home=home) for home in (True, False))
+    beat, other = (member("console", "heartbeat_age", "beat", is_home=home) for home in (True, False))
     assert find_causes([beat, other, alarm], NOW) == {beat.key: alarm.key}
 
 
@@ -130,9 +130,10 @@ def test_recently_resolved_cause_still_explains_during_grace_period() -> None:
 
 def test_causes_have_no_cycles() -> None:
     members = [
-        member("cluster", "answers"), member("cluster", "quorum"), node_down(), member("queue", "led", "q"),
-        member("queue", "quorum", "q"), member("console", "silent", "beat", is_home=True),
-        member("console", "silent", "checks", is_home=True), member("node", "disk_left_share", "node2"),
+        member("cluster", "reachable"), member("cluster", "quorum"), node_down(),
+        member("queue", "has_leader", "q"), member("queue", "quorum", "q"),
+        member("console", "heartbeat_age", "beat", is_home=True),
+        member("console", "heartbeat_age", "checks", is_home=True), member("node", "disk_left_share", "node2"),
         member("node", "disk_free", "node2", rule_kind="forecast"),
     ]  # fmt: skip
     for start in range(len(members)):

@@ -88,7 +88,7 @@ def alerts(name: str, load: LoadProfile) -> list[tuple[str, SimulatedAlert]]:
             name,
             QUEUE_RULES[slug].metric,
             rule_kind=QUEUE_RULES[slug].kind,
-            began=fired.began,
+            started=fired.started,
         )
         for index, (slug, fired) in enumerate(firings)
     ]

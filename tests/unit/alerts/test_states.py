@@ -111,7 +111,7 @@ def test_acknowledged_alert_stays_acknowledged_until_resolved() -> None:
 
 
 def test_flapping_alert_keeps_firing_until_stable() -> None:
-    spec = rule("s", "queue", "led")
+    spec = rule("s", "queue", "has_leader")
     evaluations: list[tuple[float, bool | None]] = [(float(at), at % 10 == 0) for at in range(0, 100, 5)]
     states, alert_state = run(spec, evaluations)
     assert states.count("resolved") == FLAP_COUNT - 1
@@ -128,7 +128,9 @@ def test_flapping_alert_keeps_firing_until_stable() -> None:
 
 def test_old_firings_do_not_count_as_flapping() -> None:
     long_ago = [0.0, 1.0, 2.0]
-    alert_state = advance(None, True, 3 + FLAP_WINDOW_S, rule("s", "queue", "led"), previous_firings=long_ago)
+    alert_state = advance(
+        None, True, 3 + FLAP_WINDOW_S, rule("s", "queue", "has_leader"), previous_firings=long_ago
+    )
     assert alert_state is not None
     assert not alert_state.flapping
 
@@ -156,7 +158,7 @@ def test_state_machine_invariants(
 
     It resolves only after the condition has been false for long enough.
     """
-    spec = rule("s", "queue", "led", duration=duration, keep_firing=keep)
+    spec = rule("s", "queue", "has_leader", duration=duration, keep_firing=keep)
     now = 0.0
     alert_state: AlertLifecycle | None = None
     fired: list[float] = []

@@ -28,7 +28,7 @@ def make_payload(
         "event": event,
         "at": "2026-01-02T03:04:05.000+00:00",
         "text": text,
-        "firing_untold": False,
+        "firing_undelivered": False,
         "alert": {
             "id": pk,
             "url": f"https://console.example.com/alerts/{pk}/",
@@ -41,7 +41,7 @@ def make_payload(
             "fired_value": 0.0,
             "fired_value_text": "0",
             "since": "2026-01-02T11:04:06.000+08:00",
-            "began": "2026-01-02T03:04:05.000+00:00",
+            "started": "2026-01-02T03:04:05.000+00:00",
             "fired": "2026-01-02T11:04:06.000+08:00",
             "resolved": None,
         },

@@ -159,7 +159,7 @@ def test_latest_values_follow_each_subject() -> None:
             expected.pop(name, None)
         else:
             expected[name] = {
-                metric: float(rng.randrange(9)) for metric in rng.sample(["ready", "led", "depth"], 2)
+                metric: float(rng.randrange(9)) for metric in rng.sample(["ready", "has_leader", "depth"], 2)
             }
             columns.put(name, expected[name])
     assert unpack(columns.pack_names(), columns.pack()) == expected

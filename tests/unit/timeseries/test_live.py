@@ -96,11 +96,11 @@ def test_cluster_metrics() -> None:
     assert (
         cluster_metrics["ready"],
         cluster_metrics["queues"],
-        cluster_metrics["queues_stuck"],
+        cluster_metrics["queues_without_leader"],
         cluster_metrics["oldest_age"],
     ) == (10, 2, 1, 9.0)
-    assert cluster_metrics["quorum"] == cluster_metrics["answers"] == 1.0
-    assert compute_metrics([], [], "no node responded") == {Subject("cluster", ""): {"answers": 0.0}}
+    assert cluster_metrics["quorum"] == cluster_metrics["reachable"] == 1.0
+    assert compute_metrics([], [], "no node responded") == {Subject("cluster", ""): {"reachable": 0.0}}
     for subject, subject_metrics in metrics.items():
         assert all(subject.kind in METRICS[name].kinds for name in subject_metrics)
 

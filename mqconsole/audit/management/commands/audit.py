@@ -16,7 +16,7 @@ class Command(BaseCommand):
     help = __doc__
 
     def add_arguments(self, parser: CommandParser) -> None:
-        subparsers = parser.add_subparsers(dest="act", required=True, help="action to run")
+        subparsers = parser.add_subparsers(dest="action", required=True, help="action to run")
         verify = subparsers.add_parser(
             "verify", help="check the hash chain; exit with status 1 if an event was changed or removed"
         )
@@ -28,7 +28,7 @@ class Command(BaseCommand):
         format_group.add_argument("--json", action="store_true", help="print JSON Lines (default)")
         format_group.add_argument("--csv", action="store_true", help="print CSV")
         for name, condition in (
-            ("kind", "of this type or type prefix, such as 'people'"),
+            ("kind", "of this type or type prefix, such as 'users'"),
             ("actor", "caused by this user"),
             ("cluster", "of this cluster"),
             ("since", "at or after this time, such as 2026-01-31T14:05:00Z"),
@@ -38,7 +38,7 @@ class Command(BaseCommand):
             export_parser.add_argument(f"--{name}", default="", help=f"only events {condition}")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if options["act"] == "verify":
+        if options["action"] == "verify":
             self._verify(options["heads"])
             return
         try:
