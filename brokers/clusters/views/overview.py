@@ -27,9 +27,9 @@ from brokers.live.state import State
 from brokers.models import Cluster
 from brokers.nodes.operations.maintenance import DrainNode
 from brokers.nodes.views.nodes import is_unresponsive
-from brokers.queues.views.filters import DELIVERY_PREDICATES
 from brokers.queues.views.lag import longest_waiting
 from brokers.ui import navigation
+from brokers.ui.queue_filters import DELIVERY_PREDICATES
 from brokers.utils.authorization import VIEW
 
 
@@ -187,7 +187,7 @@ class OverviewPage(Page):
                 )
             )
             query = urlencode({"delivery": delivery})
-            resume_url = f"{self._url('queues-resume')}?{urlencode({'all': 1, 'fit': query})}"
+            resume_url = f"{self._url('queues-resume')}?{urlencode({'all': 1, 'filters': query})}"
             remedies = (
                 SuggestedAction(_("View queues"), f"{self._url('queues')}?{query}"),
                 SuggestedAction(_("Resume…"), resume_url, is_operation=True),

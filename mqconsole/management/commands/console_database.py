@@ -28,6 +28,7 @@ from brokers.operations import runner, worker
 from brokers.supervisor import console_host
 from brokers.utils.encrypted_fields import key_id
 from brokers.utils.translatable import gettext as _
+from mqconsole import pre_release_database
 from mqconsole.audit import chain
 
 MAX_CONSOLE_BACKUPS: Final = 24
@@ -48,15 +49,12 @@ class Command(BaseCommand):
         )
         restore.add_argument("name", nargs="?", help="name of the backup (default: the newest)")
         subcommands.add("take-over", "move the console to this machine without restoring the database")
-        subcommands.add("keep", "deprecated alias of 'backup'")
 
     def handle(self, *args: Any, **options: Any) -> None:
         try:
             match options["action"]:
                 case "backup":
                     self._back_up()
-                case "keep":
-                    self._keep()
                 case "restore":
                     self._restore(options["name"])
                 case "take-over":
@@ -64,14 +62,6 @@ class Command(BaseCommand):
                     self.stdout.write("The next 'mqconsole run' starts the console on this machine.")
         except ClusterError as error:
             raise CommandError(str(error)) from error
-
-    def _keep(self) -> None:
-        self.stderr.write("'console_database keep' is deprecated. Use 'console_database backup'.")
-        # Earlier releases exited with status 0 when there was nothing to do, and cron jobs rely on that.
-        if reason := console_database.exclusion_reason():
-            self.stderr.write(reason)
-        else:
-            self._back_up()
 
     def _back_up(self) -> None:
         if reason := console_database.exclusion_reason():
@@ -109,6 +99,7 @@ class Command(BaseCommand):
             staged = Path(directory) / database.name
             secret_key = console_database.extract(store, keys, manifest, staged)
             _install_secret_key(manifest, secret_key)
+            pre_release_database.convert(staged)
             _prepare(staged, manifest)
             console_host.request_takeover(settings.MQ_HOME)
             for suffix in ("-wal", "-shm"):
