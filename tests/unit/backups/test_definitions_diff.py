@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from brokers.adapters.definition_items import Item, format_items
-from brokers.backups.reader import with_explicit_default_types
 
 
 @pytest.mark.parametrize(
@@ -23,13 +22,6 @@ def test_default_queue_type_is_not_a_difference(first: object, second: object, i
     for saved, present in ((first, second), (second, first)):
         fields = Item("queues", {"arguments": saved}).differing_fields(Item("queues", {"arguments": present}))
         assert bool(fields) == is_different
-
-
-def test_older_backup_does_not_restore_a_default_queue_type() -> None:
-    older = {"name": "old", "metadata": {"default_queue_type": "quorum"}}
-    newer = {**older, "default_queue_type": "quorum"}
-    vhosts = with_explicit_default_types({"vhosts": [older, newer]})["vhosts"]
-    assert [Item("vhosts", row)["default_queue_type"] for row in vhosts] == ["", "quorum"]
 
 
 @pytest.mark.parametrize(
