@@ -53,9 +53,7 @@ def _disable_worker_events(sender: Any, **kwargs: Any) -> None:
 
 @worker_ready.connect
 def _check_broker(**kwargs: Any) -> None:
-    if not app.conf.broker_url:
-        task_broker.remove_legacy_queue(settings.MQ_HOME)
-    elif app.connection_for_read().virtual_host == "/":
+    if app.conf.broker_url and app.connection_for_read().virtual_host == "/":
         logger.warning(
             "MQ_CELERY_BROKER uses the default virtual host, where applications can read and send the console's "
             "tasks. Use a dedicated virtual host, or unset the variable."

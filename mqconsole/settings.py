@@ -13,7 +13,7 @@ import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
 
 from brokers.engine import rabbitmq_conf, secret_files
-from brokers.engine.config import ConfigError
+from brokers.engine.config import ConfigError, check_home_format
 from brokers.supervisor import private_files
 from mqconsole import environment, paths
 from mqconsole.container import volume
@@ -24,6 +24,7 @@ IS_CONTAINER = volume.is_container()
 RUNBOOKS_DIR = paths.RUNBOOKS_DIR
 MQ_HOME = paths.data_dir()
 try:
+    check_home_format(MQ_HOME)
     secret_files.apply()
 except ConfigError as error:
     raise ImproperlyConfigured(str(error)) from error

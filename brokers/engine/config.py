@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from brokers.engine import hosts, machine_keys
+from brokers.engine.core.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.engine.credentials import Credential, Keyring, Rotation
 from brokers.engine.files import locked, write_atomically
 from brokers.engine.hosts import MAX_PORT
@@ -53,8 +54,7 @@ class NodeConfig:
     """A node's ID (1 to 65535, never reused), name, host (see ``hosts``), and ports.
 
     ``peer`` is the cluster port, for peer links and control clients. ``management`` is the default port of the
-    management HTTP API. The previous release serves its control API there, so files and messages call it
-    ``control``.
+    management HTTP API.
 
     ``certificate`` identifies its machine (see ``machine_keys``). It is empty in a single-machine cluster.
     """
@@ -80,19 +80,10 @@ class NodeConfig:
         if self.certificate:
             addresses |= {
                 "peer": f"{self.host}:{self.peer}",
-                "control": f"{self.host}:{self.management}",
+                "management": f"{self.host}:{self.management}",
                 "certificate": self.certificate,
             }
         return addresses
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the node's entry in cluster.json and in the member lists that nodes exchange."""
-        return {"control" if name == "management" else name: value for name, value in asdict(self).items()}
-
-    @classmethod
-    def from_json(cls, entry: Mapping[str, Any]) -> Self:
-        """Parse a trusted result of ``as_json``."""
-        return cls(**{"management" if name == "control" else name: value for name, value in entry.items()})
 
     def validate(self) -> None:
         """Raise ``ConfigError`` if this remote node's entry would prevent other machines from starting."""
@@ -113,7 +104,7 @@ class NodeConfig:
             return None
         host = addresses["amqp"].rpartition(":")[0]
         amqp, peer, management = (
-            int(addresses[purpose].rpartition(":")[2]) for purpose in ("amqp", "peer", "control")
+            int(addresses[purpose].rpartition(":")[2]) for purpose in ("amqp", "peer", "management")
         )
         return cls(number, name, host, amqp, peer, management, addresses["certificate"])
 
@@ -275,7 +266,9 @@ class ClusterConfig:
         for name in _INHERITED_FILES:
             if name in files:
                 write_atomically(home / "cluster" / name, str(files[name]).encode(), mode=0o600)
-        write_atomically(cls.path(home), json.dumps(response, indent=2).encode() + b"\n")
+        write_atomically(
+            cls.path(home), json.dumps({"format": OLDEST_FORMAT, **response}, indent=2).encode() + b"\n"
+        )
         config = cls.load(home)
         config.secret()
         return config
@@ -296,6 +289,7 @@ class ClusterConfig:
             raise ConfigError(f"there is no cluster in {home}: {path} does not exist") from None
         except (OSError, ValueError) as error:
             raise ConfigError(f"{path} cannot be read: {error}") from error
+        _check_format(home, data)
         members = tuple(_parse_nodes(path, data))
         founders = data.get("founders", [node.id for node in members])
         if not isinstance(founders, list) or not all(isinstance(id_, int) for id_ in founders):
@@ -402,9 +396,10 @@ class ClusterConfig:
 
     def save(self) -> None:
         """Write cluster.json atomically."""
-        nodes = [node.as_json() for node in self.nodes]
+        nodes = [asdict(node) for node in self.nodes]
         text = json.dumps(
             {
+                "format": OLDEST_FORMAT,
                 "cluster_id": self.cluster_id,
                 "name": self.name,
                 "founders": list(self.founders),
@@ -529,6 +524,33 @@ class ClusterConfig:
     def data_dir(self, name: str) -> Path:
         """Return the data directory of the node called ``name``."""
         return self.home / "cluster" / name
+
+
+def check_home_format(home: Path) -> None:
+    """Raise ``ConfigError`` if ``home`` holds a cluster in an unsupported format. Call this before any write."""
+    try:
+        data = json.loads(ClusterConfig.path(home).read_bytes())
+    except (OSError, ValueError):
+        return  # There is no cluster yet, or ``ClusterConfig.load`` reports the damaged file.
+    _check_format(home, data)
+
+
+def _check_format(home: Path, data: object) -> None:
+    """Check ``format`` in cluster.json, which is the oldest format that the data under ``home`` may have."""
+    if not isinstance(data, dict):
+        raise ConfigError(f"{ClusterConfig.path(home)} must contain a JSON object; restore that file")
+    version = data.get("format")
+    if not isinstance(version, int) or version < OLDEST_FORMAT:
+        raise ConfigError(
+            f"{home} was written by an older version of mqconsole, whose data this version cannot read. Nothing "
+            "was changed. Start the old version and run 'mqconsole backup create'. Then start this version with "
+            "an empty MQ_HOME, and restore the backup (see 'Upgrading' in docs/install.md)"
+        )
+    if version > NEWEST_FORMAT:
+        raise ConfigError(
+            f"{home} has format {version}, but this version of mqconsole supports formats up to {NEWEST_FORMAT}. "
+            "Nothing was changed. Start the version that wrote it"
+        )
 
 
 def _members_lock(home: Path) -> AbstractContextManager[None]:
@@ -671,7 +693,7 @@ def _parse_nodes(path: Path, data: dict[str, Any]) -> list[NodeConfig]:
                 _required_string(path, row, "host"),
                 _required_int(path, row, "amqp"),
                 _required_int(path, row, "peer"),
-                _required_int(path, row, "control"),
+                _required_int(path, row, "management"),
                 str(row.get("certificate", "")),
             )
         )

@@ -20,7 +20,7 @@ from brokers.engine.files import write_atomically
 
 KEY_FILE: Final = "machine.key"
 CERTIFICATE_FILE: Final = "machine.pem"
-"""A copy of the certificate in ``KEY_FILE``. Versions before rotation stored it only here."""
+"""A copy of the certificate in ``KEY_FILE``. It is written last, and marks the identity as complete."""
 
 
 class TlsContexts:
@@ -42,7 +42,7 @@ class TlsContexts:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # Certificates are pinned, so names are irrelevant.
-        context.load_cert_chain(_certificate_path(folder), folder / KEY_FILE)
+        context.load_cert_chain(folder / KEY_FILE)
         self._trust(context, self.trusted)
         return context
 
@@ -109,21 +109,12 @@ def certificate(folder: Path) -> str:
     """Return this machine's certificate, generating it and its key on first use."""
     if not (folder / CERTIFICATE_FILE).exists():
         install(folder, generate())
-    return certificate_in(_certificate_path(folder).read_text(encoding="ascii"))
+    return certificate_in((folder / KEY_FILE).read_text(encoding="ascii"))
 
 
 def certificate_in(pem: str) -> str:
     """Return the certificate at the end of ``pem`` as base64 of DER."""
     return b64encode(ssl.PEM_cert_to_DER_cert(pem[pem.index(ssl.PEM_HEADER) :])).decode()
-
-
-def _certificate_path(folder: Path) -> Path:
-    key = folder / KEY_FILE
-    return (
-        key
-        if key.exists() and ssl.PEM_HEADER in key.read_text(encoding="ascii")
-        else folder / CERTIFICATE_FILE
-    )
 
 
 def install(folder: Path, pem: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from brokers.engine.control.protocol import NO_QUORUM, TIMEOUT, UNKNOWN_METHOD, ControlError
+from brokers.engine.control.protocol import NO_QUORUM, TIMEOUT, ControlError
 from brokers.engine.control.rows import Row
 from brokers.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.http_api.cluster_cache import QueueSample
@@ -19,7 +19,7 @@ def fetch_queue(cluster: Gateway, vhost: str, name: str) -> Row:
     try:
         row = cluster.call("queue_at_leader", vhost=vhost, name=name)
     except ControlError as error:
-        if error.code not in (NO_QUORUM, TIMEOUT, UNKNOWN_METHOD):
+        if error.code not in (NO_QUORUM, TIMEOUT):
             raise
         row = cluster.call("queue", vhost=vhost, name=name)
     return row
@@ -31,7 +31,7 @@ def replicated_queues(snapshot: Row) -> list[Row]:
 
 
 def declaration(row: Row) -> Row:
-    """Return the ``QueueDeclaration`` of a queue. A leader that runs an older release does not report one."""
+    """Return the ``QueueDeclaration`` of a queue. It is missing until a leader has reported it."""
     return row.get("declaration") or {"type": row["arguments"].get(QUEUE_TYPE, "classic")}
 
 

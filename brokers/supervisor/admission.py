@@ -9,7 +9,7 @@ from typing import Any, Final
 from brokers.engine.config import ClusterConfig, NodeConfig, configured_zone
 from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import JOIN, JOIN_SECRET
-from brokers.engine.node.cluster.peers import FORMAT
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.supervisor.home import check_ports
 from brokers.supervisor.nodes import broker_ports
 
@@ -30,16 +30,15 @@ def request_admission(
     The caller must listen on the cluster port of ``node``, because the cluster tests that it can connect.
     """
     params = {
-        "invitation": invitation,  # required by nodes of the previous release
+        "invitation": invitation,
         "host": node.host,
         "amqp": node.amqp,
         "peer": node.peer,
-        "control": node.management,
+        "management": node.management,
         "certificate": node.certificate,
         "zone": configured_zone() or "",
-        "format": FORMAT,
+        "format": NEWEST_FORMAT,
         "time": int(time.time()),
-        "files": True,
     }
     client = ControlClient.for_applicant(member, secret, invitation)
     response: dict[str, Any] = client.call(JOIN, params, timeout=JOIN_TIMEOUT_S)

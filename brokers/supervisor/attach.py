@@ -24,6 +24,7 @@ from brokers.engine.config import (
 from brokers.engine.control import join_secret
 from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import ATTACH, ControlError
+from brokers.engine.core.cluster_format import OLDEST_FORMAT
 from brokers.engine.credentials import Credential
 from brokers.engine.environment import port_setting
 from brokers.engine.files import locked, write_atomically
@@ -128,7 +129,10 @@ class Attachment:
         contents = {
             path.parent / Credential.SECRET: answer["key"],
             path.parent / Credential.CONSOLE_PASSWORD: answer["password"],
-            path: json.dumps({**members, "host": self._name, "pinned": answer["certificates"]}, indent=2),
+            path: json.dumps(
+                {"format": OLDEST_FORMAT, **members, "host": self._name, "pinned": answer["certificates"]},
+                indent=2,
+            ),
         }
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

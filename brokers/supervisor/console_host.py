@@ -81,17 +81,13 @@ def claim(home: Path, tasks_queue: str) -> None:
     """
     config = ClusterConfig.load(home)
     control = ControlClient.from_config(config)
-    record = _call_local_node(config, control, "console_host", {})
-    host = str(record["host"])
+    host = str(_call_local_node(config, control, "console_host", {})["host"])
     is_alone = len(config.local_nodes) == len(config.nodes)
     if host != config.host and not is_alone:
         if host and not (home / _TAKEOVER_FILE).exists():
             raise ConsoleElsewhere(host)
         deadline = time.monotonic() + WORKER_GONE_TIMEOUT_S
-        # The worker of an earlier release consumes in the default virtual host. Once a console of this release has
-        # claimed the cluster, a consumer there is an application, which must not be able to block a takeover.
-        vhosts = (CONSOLE_VHOST,) if record["is_claimed"] else (CONSOLE_VHOST, "/")
-        while any(_has_consumers(control, vhost, tasks_queue) for vhost in vhosts):
+        while _has_consumers(control, tasks_queue):
             if time.monotonic() > deadline:
                 raise ConsoleElsewhere(host)
             time.sleep(_POLL_INTERVAL_S)
@@ -111,7 +107,7 @@ def check(home: Path) -> None:
 def _call_local_node(
     config: ClusterConfig, control: ControlClient, method: str, params: dict[str, Any]
 ) -> Any:
-    """Call a node of this machine, if it has one. During a rolling upgrade, the others may not know the method."""
+    """Call a node of this machine, if it has one."""
     *others, last = config.nearest_nodes
     for node in others:
         with suppress(ControlError):  # The last node's error is reported.
@@ -119,9 +115,9 @@ def _call_local_node(
     return control.call(method, params, node=last.name, timeout=CALL_TIMEOUT_S)
 
 
-def _has_consumers(control: ControlClient, vhost: str, queue: str) -> bool:
+def _has_consumers(control: ControlClient, queue: str) -> bool:
     try:
-        return bool(control.call("queue", {"vhost": vhost, "name": queue})["consumers"])
+        return bool(control.call("queue", {"vhost": CONSOLE_VHOST, "name": queue})["consumers"])
     except ControlError as error:
         if error.code == NOT_FOUND:
             return False

@@ -14,7 +14,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -69,9 +69,6 @@ def join(home: Path, invitation: str, host: str | None = None, amqp_port: int | 
             # The cluster tests that it can reach the cluster port.
             for address in cluster_bind_addresses(local_address):
                 listening.enter_context(_listen(address, new_node.peer))
-                # Only the previous release also tests this port, and then reports if it is closed.
-                with suppress(OSError):
-                    listening.enter_context(_listen(address, new_node.management))
             response = request_admission(inviter, new_node, match["secret"].encode(), match["name"])
     except ControlError as error:
         hint = (

@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from brokers.engine.config import INVITATIONS, RECOVERIES, REMOVALS, ROTATIONS, ClusterConfig
 from brokers.engine.control.client import ControlClient
-from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
+from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.log_files import log_dir
 from brokers.engine.management.forced_recovery import (
@@ -327,8 +327,6 @@ class ForcedRecovery:
     ) -> None:
         for name in self._surviving_nodes.values():
             await self._call(name, "shut_out", lost=lost, report=report)
-            if not lost:  # older releases cannot keep all nodes: reject them before any log changes
-                await self._call(name, "accept_loss", groups=[])
         for name in self._surviving_nodes.values():
             await self._call(name, "shutdown")
         await self._poll_nodes("start again", lambda name, response: response["boot"] != before[name]["boot"])
@@ -395,14 +393,7 @@ class ForcedRecovery:
         return responses
 
     async def _call(self, node: str, method: str, **params: Any) -> Any:
-        try:
-            return await asyncio.to_thread(
-                self._control.call, method, params, node=node, timeout=CALL_TIMEOUT_S
-            )
-        except ControlError as error:
-            if error.code == UNKNOWN_METHOD:
-                raise RecoveryFailed(f"{node} runs an older version: upgrade it first") from error
-            raise
+        return await asyncio.to_thread(self._control.call, method, params, node=node, timeout=CALL_TIMEOUT_S)
 
 
 def _format_time(stamp: int) -> str:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from brokers.engine.config import ClusterConfig, cluster_bind_addresses
+from brokers.engine.config import ClusterConfig, check_home_format, cluster_bind_addresses
 from brokers.engine.node.listeners import addresses
 from brokers.engine.processes import running_nodes
 from brokers.supervisor.private_files import make_home_private
@@ -46,7 +46,11 @@ class HomeLock:
 
     @classmethod
     def acquire(cls, home: Path, command: str) -> Self:
-        """Lock ``home``. Raises HomeError if it is already locked or not writable."""
+        """Lock ``home``.
+
+        Raises HomeError if it is already locked or not writable, and ConfigError if it has an unsupported format.
+        """
+        check_home_format(home)
         try:
             make_home_private(home, is_recursive=True)
             descriptor = os.open(_lock_path(home), os.O_RDWR | os.O_CREAT, 0o600)

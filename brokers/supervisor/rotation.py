@@ -13,7 +13,7 @@ from typing import Any, Final
 from brokers.engine import machine_keys
 from brokers.engine.config import LOOPBACK, SECRET_BYTES, ClusterConfig
 from brokers.engine.control.client import CONNECT_TIMEOUT_S, ControlClient, endpoints_of
-from brokers.engine.control.protocol import NO_QUORUM, UNKNOWN_METHOD, ControlError
+from brokers.engine.control.protocol import NO_QUORUM, ControlError
 from brokers.engine.core.amqp import methods
 from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.engine.core.amqp.frames import FRAME, method_frame
@@ -154,8 +154,6 @@ class Rotator:
             try:
                 return control.call(method, params, node=name, timeout=STEP_TIMEOUT_S)
             except ControlError as error:
-                if error.code == UNKNOWN_METHOD:
-                    raise RotationFailed(f"{name} runs an older version and must be upgraded") from error
                 if error.code != NO_QUORUM or time.monotonic() > deadline:
                     raise RotationFailed(error.text) from error
             time.sleep(POLL_INTERVAL_S)

@@ -14,7 +14,7 @@ from typing import Final
 
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import CallTimeoutError, ControlClient
-from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
+from brokers.engine.control.protocol import ControlError
 from brokers.engine.control.rows import Node, Replica, Row, parse_row
 from brokers.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
 
@@ -151,12 +151,4 @@ def _wait_until_spared(
 
 def _announce(control: ControlClient, names: Set[str], *, transfer: bool = False) -> int:
     """Announce the stop on each node. Return the number of leadership transfers in progress."""
-    try:
-        return sum(
-            control.call("prepare_stop", {"transfer": transfer}, node=name)["pending"] for name in names
-        )
-    except ControlError as error:
-        if error.code != UNKNOWN_METHOD:
-            raise
-        # During an upgrade, the node runs the previous release. It transfers leaderships on SIGTERM.
-        return 0
+    return sum(control.call("prepare_stop", {"transfer": transfer}, node=name)["pending"] for name in names)

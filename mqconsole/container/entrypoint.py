@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from brokers.engine.config import ConfigError, check_home_format
 from mqconsole import paths
 from mqconsole.container import process, volume
 from mqconsole.container.init import run_as_init
@@ -87,6 +88,10 @@ def _prepare_server(command: list[str]) -> None:
             "To start without them, mount an empty volume instead."
         )
     home = paths.data_dir()
+    try:
+        check_home_format(home)
+    except ConfigError as error:
+        raise StartRefused(str(error)) from error
     if os.geteuid() == 0:
         _drop_root(paths.unresolved_data_dir())
     try:

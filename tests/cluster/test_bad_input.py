@@ -59,7 +59,7 @@ def target_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TargetNode
         RawClient(target_node.port).declare(QUEUE)
         target_node.traffic.consume([target_node.port])
         target_node.traffic.publish([target_node.port])
-        # Checking a password takes memory by design (scrypt), which the allocator keeps.
+        # The first password check starts a thread, whose memory the node keeps.
         with target_node.connect() as sock:
             login(sock, "guest", "wrong")
             read_until_closed(sock)

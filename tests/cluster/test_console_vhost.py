@@ -16,8 +16,7 @@ from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.management.internal_vhost import PLACEMENT_METHODS
-from brokers.supervisor.task_broker import remove_legacy_queue
-from tests.cluster.clients import channel_on, connect, count
+from tests.cluster.clients import channel_on, connect
 from tests.cluster.harness import Cluster
 
 TASKS = "mqconsole"
@@ -98,32 +97,3 @@ def test_task_queue_fails_over_and_is_drained(own_cluster: Cluster) -> None:
     own_cluster.control.call("drain", {"node": moved["to"]})
     own_cluster.wait_for_leader(TASKS, moved["to"], CONSOLE_VHOST)
     own_cluster.control.call("undrain", {"node": moved["to"]})
-
-
-@pytest.mark.parametrize(
-    ("task", "routing_key", "is_removed"),
-    [
-        ("shop.tasks.send_mail", TASKS, False),
-        ("brokers.tasks.resume_operations", "orders", False),
-        ("brokers.tasks.resume_operations", TASKS, True),
-    ],
-)
-def test_legacy_task_queue_is_removed_only_when_owned_by_console(
-    own_cluster: Cluster, task: str, routing_key: str, is_removed: bool
-) -> None:
-    home = own_cluster.config.home
-    (home / "legacy-task-queue-checked").unlink(missing_ok=True)
-    with channel_on(own_cluster, "node1") as channel:
-        channel.queue_delete(TASKS)
-        channel.exchange_declare("celery.pidbox", "fanout")
-        channel.exchange_declare(TASKS, durable=True)
-        channel.queue_declare(TASKS, durable=True)
-        channel.queue_bind(TASKS, TASKS, routing_key)
-        channel.confirm_delivery()
-        channel.basic_publish(TASKS, routing_key, b"[]", pika.BasicProperties(headers={"task": task}))
-        remove_legacy_queue(home)
-        channel.exchange_declare("celery.pidbox", passive=True)
-        if is_removed:
-            assert TASKS not in json.dumps(own_cluster.control.call("definitions")["definitions"])
-        else:
-            assert count(channel, TASKS) == 1

@@ -11,15 +11,8 @@ from tests.cluster.harness import Cluster
 def test_only_publishers_on_the_queues_node_reach_it_but_dead_letters_always_do(cluster: Cluster) -> None:
     local, remote = (pika.ConnectionParameters("127.0.0.1", node.amqp) for node in cluster.config.nodes[:2])
     with pika.BlockingConnection(local) as owner, pika.BlockingConnection(remote) as other:
-
-        def declare_exchange() -> bool:
-            try:
-                return bool(owner.channel().exchange_declare("random", "x-local-random"))
-            except pika.exceptions.ChannelClosedByBroker:
-                return False
-
-        cluster.wait_for(declare_exchange, "the new cluster has raised its format")
         near, far = owner.channel(), other.channel()
+        near.exchange_declare("random", "x-local-random")
         near.queue_declare("q")
         near.queue_bind("q", "random", "")
         for channel in (near, far):

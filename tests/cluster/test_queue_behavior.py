@@ -18,7 +18,6 @@ QUORUM = {"x-queue-type": "quorum"}
 
 @pytest.fixture
 def channel(cluster: Cluster) -> Iterator[BlockingChannel]:
-    # Setting a default type waits until the new cluster has raised its format.
     cluster.control.call("set_vhost", {"name": "/", "default_queue_type": "classic"})
     with channel_on(cluster, "node1") as channel:
         channel.confirm_delivery()

@@ -90,7 +90,7 @@ def test_a_running_installation_exposes_nothing(tmp_path: Path) -> None:
         assert httpx.get(api, follow_redirects=True, trust_env=False).url.path == "/login/"
         control = ControlClient.from_config(config)
         deadline = time.monotonic() + WAIT_TIMEOUT_S
-        while not (home / "legacy-task-queue-checked").exists():  # The worker writes it when it is ready.
+        while not any(row["consumers"] for row in control.call("snapshot")["queues"]):
             assert time.monotonic() < deadline, "the worker did not start"
             time.sleep(0.1)
         # Remote control and events would each have their own queues.

@@ -1,35 +1,32 @@
-"""A rolling upgrade from the previous version under traffic, and a rollback while that is still possible."""
+"""A rolling upgrade to a synthetic next format under traffic, and a rollback while that is still possible."""
 
 from __future__ import annotations
 
-import io
 import re
-import subprocess
+import shutil
 from dataclasses import replace
 from pathlib import Path
-from zipfile import ZipFile
 
 import pytest
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.types import ClusterUpdate
-from brokers.engine.node.cluster.peers import FORMAT
+from brokers.engine import __version__
 from brokers.nodes.operations import upgrade
 from brokers.operations.base import Job
 from brokers.supervisor.child import PROJECT_ROOT
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
-from tests.prerequisites import require_program, skip_loudly
 
 
 class MixedVersionCluster(Cluster):
     """A cluster in which each node can run a different version."""
 
-    def __init__(self, home: Path, before: Path) -> None:
+    def __init__(self, home: Path) -> None:
         super().__init__(home)
-        self.source = dict.fromkeys(self.names, before)
+        self.source = dict.fromkeys(self.names, PROJECT_ROOT)
 
     def source_of(self, name: str) -> Path:
         return self.source[name]
@@ -64,40 +61,34 @@ class NodePerMachineAdapter(EmbeddedCluster):
 
 
 @pytest.fixture
-def before(tmp_path: Path) -> Path:
-    """The source tree of the last commit before the current ``FORMAT`` was introduced."""
-    format_file = "brokers/engine/node/*peers.py"  # Also matches the path before the file was moved.
-    commits = _git("log", "--format=%H", f"-SFORMAT: Final = {FORMAT}", "--", format_file).decode().split()
-    folder = tmp_path / "before"
-    code = _git("archive", "--format=zip", f"{commits[-1]}~" if commits else "HEAD", "brokers")
-    ZipFile(io.BytesIO(code)).extractall(folder)
-    with (folder / "brokers" / "engine" / "__init__.py").open("a") as version:
-        version.write('\n__version__ = "before"\n')
+def next_release(tmp_path: Path) -> Path:
+    """A copy of the source tree that has another version and supports one more format."""
+    folder = tmp_path / "next"
+    shutil.copytree(PROJECT_ROOT / "brokers", folder / "brokers")
+    for name, line in (
+        ("__init__.py", '__version__ = "next"'),
+        ("core/cluster_format.py", "NEWEST_FORMAT += 1"),
+    ):
+        with (folder / "brokers" / "engine" / name).open("a") as module:
+            module.write(f"{line}\n")
     return folder
 
 
-def _git(*arguments: str) -> bytes:
-    require_program("git", "git")
-    result = subprocess.run(["git", *arguments], cwd=PROJECT_ROOT, capture_output=True)
-    if result.returncode:
-        skip_loudly(f"cannot read the previous version from Git: {result.stderr.decode()}")
-    return result.stdout
-
-
 def test_upgrade_loses_nothing_and_can_be_rolled_back(
-    tmp_path: Path, before: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, next_release: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrade, "POLL_INTERVAL_S", 0.1)
-    with MixedVersionCluster(tmp_path / "home", before) as cluster:
+    with MixedVersionCluster(tmp_path / "home") as cluster:
         cluster.start()
         ports = [cluster.node(name).amqp for name in cluster.names]
         RawClient(ports[0]).declare("orders")
         traffic = Traffic("orders")
         traffic.publish(ports, pause=0.02)
         traffic.consume(ports[1:])
-        cluster.upgrade(PROJECT_ROOT, machines=1)
-        cluster.upgrade(before, version="before")
-        cluster.upgrade(PROJECT_ROOT)
+        cluster.upgrade(next_release, machines=1)
+        assert "the cluster now uses it" not in cluster.log_tails()
+        cluster.upgrade(PROJECT_ROOT, version=__version__)
+        cluster.upgrade(next_release)
         confirmed = traffic.confirmed()
         cluster.wait_for(lambda: traffic.confirmed() > confirmed, "messages are confirmed after the upgrade")
         cluster.wait_for(
@@ -107,8 +98,7 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
 
         # Rollback is no longer possible, and the old version reports that.
         cluster.terminate("node1")
-        cluster.source["node1"] = before
+        cluster.source["node1"] = PROJECT_ROOT
         cluster.start_node("node1")
-        # The previous version logs this error, and the wording differs between releases.
-        error = re.compile("left this node's version behind|release is too old for the cluster's format")
-        cluster.wait_for(lambda: error.search(cluster.log_tails()), "the old version is rejected")
+        error = "release is too old for the cluster's format"
+        cluster.wait_for(lambda: error in cluster.log_tails(), "the old version is rejected")

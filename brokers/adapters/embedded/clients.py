@@ -63,7 +63,7 @@ class EmbeddedClients(ControlCalls, Clients):
         )
 
     def queue_events(self, since: float) -> Sequence[ClientAction]:
-        response = self._call("client_acts", {"since": int(since), "api_changes": True})
+        response = self._call("client_acts", {"since": int(since)})
         return [parse_row(ClientAction, row) for row in response["rows"]]
 
     def client(self, connection: str) -> Client:

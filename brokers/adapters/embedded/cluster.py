@@ -325,7 +325,7 @@ def parse_change(data: Mapping[str, Any], skews: ClockSkews, *, full: bool) -> C
 def _parse_node(row: Row, skews: ClockSkews) -> Node:
     """Parse a node's status from the control API.
 
-    Older releases send null for values that only the node itself knows.
+    For a node that is down, the values that only the node itself knows are null.
     """
     reported = {name: value for name, value in row.items() if value is not None}
     return parse_row(Node, reported, clock_skew=skews.skew_of(row))

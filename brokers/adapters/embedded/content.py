@@ -73,10 +73,9 @@ class EmbeddedContent(ControlCalls, Content):
                 response = self._call("import_definitions", {"definitions": part}, timeout=CALL_TIMEOUT_S)
                 created[section] = created.get(section, 0) + response["made"].get(section, 0)
                 existing[section] = existing.get(section, 0) + response["kept"].get(section, 0)
-                # Older nodes do not report rejected items.
                 rejected += [
                     Omission(section, rows[first + index], reason)
-                    for _section, index, reason in response.get("rejected", ())
+                    for _section, index, reason in response["rejected"]
                 ]
         return ImportResult(created, existing, rejected)
 

@@ -74,7 +74,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
             )
             count += response["count"]
             size += response["bytes"]
-            gaps.update(response.get("search_gaps", {}))
+            gaps.update(response["search_gaps"])
             position = response["next"]
         return SelectionSize(count, size, dict(gaps))
 
@@ -130,13 +130,8 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
 
 
 def parse_message_page(response: Mapping[str, Any]) -> MessagePage:
-    """Convert a node's response to a ``browse`` request into a page of messages.
-
-    During a rolling upgrade, older nodes omit ``search_gaps`` (the counts of messages not fully searched).
-    """
-    return MessagePage(
-        response["messages"], response["next"], response["end"], response.get("search_gaps", {})
-    )
+    """Convert a node's response to a ``browse`` request into a page of messages."""
+    return MessagePage(response["messages"], response["next"], response["end"], response["search_gaps"])
 
 
 def selection_params(selector: MessageSelector, first: int) -> dict[str, Any]:
@@ -153,7 +148,7 @@ def selection_params(selector: MessageSelector, first: int) -> dict[str, Any]:
 
 
 def _parse_batch_result(row: Mapping[str, Any]) -> BatchResult:
-    codes = row.get("kept_codes", {})
+    codes = row["kept_codes"]
     with override("en"):  # Count each reason under one key, regardless of the active language.
         skipped = {
             translatable(with_code(reason, codes.get(reason, {}))): count

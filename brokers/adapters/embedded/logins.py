@@ -49,8 +49,6 @@ def look_up(home: Path, name: str) -> BrokerLogin | None:
 def _parse(login: dict[str, Any] | None) -> BrokerLogin | None:
     if login is None:
         return None
-    if "fingerprint" not in login:
-        raise BrokerUnavailable("the node runs an earlier release; finish the upgrade")
     return BrokerLogin(tuple(login["tags"]), login["fingerprint"])
 
 

@@ -28,7 +28,7 @@ class InProcessManagement:
 
     A failed control call raises the adapter's ``ClusterError``, which handlers do not catch. The console therefore
     gets the node's error class and translated text, not RabbitMQ's wording. Do not use a route whose handler must
-    recover from a ``ControlError``, or makes a control call that the previous release lacks.
+    recover from a ``ControlError``.
     """
 
     def __init__(self, call: Call) -> None:

@@ -49,7 +49,7 @@ class EmbeddedRetained(ControlCalls, Retained):
         response = self._call("history", params, timeout=CALL_TIMEOUT_S)
         return History(
             **{name: response[name] for name in ("oldest", "end", "first", "next", "messages", "complete")},
-            search_gaps=response.get("search_gaps", {}),
+            search_gaps=response["search_gaps"],
         )
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
@@ -86,7 +86,7 @@ class EmbeddedRetained(ControlCalls, Retained):
             response["bytes"],
             response["messages"],
         )
-        gaps = Counter(response.get("search_gaps", {}))
+        gaps = Counter(response["search_gaps"])
         # The first response fixes the range, so messages published later are not counted.
         params |= {"first": first, "end": response["end"], "since": None, "until": None}
         while response["counted_to"] < params["end"]:
@@ -100,7 +100,7 @@ class EmbeddedRetained(ControlCalls, Retained):
             count += response["count"]
             size += response["bytes"]
             messages += response["messages"]
-            gaps.update(response.get("search_gaps", {}))
+            gaps.update(response["search_gaps"])
         return SelectionResult(
             first, params["end"], response["oldest"], count, size, messages, dict(gaps), summary=summary
         )
@@ -135,13 +135,13 @@ class EmbeddedRetained(ControlCalls, Retained):
 
 
 def _add_summary(summary: MessageSummary, response: Mapping[str, Any]) -> None:
-    """Add a node's statistics about the messages selected for a replay to ``summary``. Older nodes send none."""
-    if part := response.get("summary"):
-        summary.inspected += part["inspected"]
-        summary.counts.update(part["counts"])
-        summary.sizes.update(part["sizes"])
-        summary.priorities.update(part["priorities"])
-        summary.has_deduplication_header |= part["has_deduplication_header"]
+    """Add a node's statistics about the messages selected for a replay to ``summary``."""
+    part = response["summary"]
+    summary.inspected += part["inspected"]
+    summary.counts.update(part["counts"])
+    summary.sizes.update(part["sizes"])
+    summary.priorities.update(part["priorities"])
+    summary.has_deduplication_header |= part["has_deduplication_header"]
 
 
 def _filter_params(selection: Selection) -> dict[str, Any]:

@@ -56,7 +56,7 @@ def list_queues(cli: Invocation) -> Table:
 
 
 def _queue_row(queue: Row) -> Row:
-    # A leader that runs the previous release reports no declaration.
+    # The declaration is missing until a leader has reported it.
     declared = queue.get("declaration") or {"type": queue["arguments"].get("x-queue-type", "classic")}
     row = {
         **queue,

@@ -109,7 +109,6 @@ not mentioned stay unchanged.
 ``list_permissions {user?, vhost?}`` -> ``[Permission]``
 
 ``set_permissions Permission`` -> ``{created}``, ``delete_permissions {user, vhost}`` -> ``{existed}``
-    The previous release returns neither field, here or for topic permissions and policies.
 
 ``list_topic_permissions {user?, vhost?}`` -> ``[TopicPermission]``
 
@@ -294,8 +293,8 @@ Clients
 ``close_connection {id, reason?}``
     Close a connection with reply code 320 and the reason.
 
-``client_acts {since, api_changes?}`` -> ``{rows: [ClientAction]}``
-    Return the recent actions of clients on queues, and with ``api_changes`` also the calls that had an ``actor``.
+``client_acts {since}`` -> ``{rows: [ClientAction]}``
+    Return the recent actions of clients on queues, and the calls that had an ``actor``.
 
 Nodes and replicas
 ------------------
@@ -346,10 +345,9 @@ Nodes and replicas
 ``shutdown {}``
     The called node transfers its leaderships and exits with status 0.
 
-``console_host {}`` -> ``{host, is_claimed}``
-    Return the address of the machine that runs the console, or "". ``is_claimed`` is false until
-    ``set_console_host {host, token?}`` is called. From then on, any call with a ``console_token`` other than
-    ``token`` fails with ``fenced``.
+``console_host {}`` -> ``{host}``
+    Return the address of the machine that runs the console, or "" until ``set_console_host {host, token?}`` is
+    called. From then on, any call with a ``console_token`` other than ``token`` fails with ``fenced``.
 
 Backups
 -------

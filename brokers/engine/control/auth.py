@@ -2,14 +2,14 @@
 
 The handshake is a three-line challenge-response with HMAC-SHA256 (RFC 2104). The server starts::
 
-    S: {"v": 1, "role": "peer", "roles": ["peer", "control"], "nonce": hex, "hello": {...}}
+    S: {"v": 1, "roles": ["peer", "control"], "nonce": hex, "hello": {...}}
     C: {"v": 1, "role": "control", "nonce": hex, "hello": {...}, "proof": hex}
     S: {"v": 1, "proof": hex}    or    {"v": 1, "error": {"code", "text"}}
 
 A proof is ``HMAC(secret, label || 0 || server nonce || client nonce || SHA-256(server hello) ||
 SHA-256(client hello))``. The label names the role and the side ("control client"), so a proof cannot be
 replayed for another role or side. The hellos, which identify each side, cannot be altered in transit. Nonces
-are 32 random bytes. The client chooses one of ``roles``. The previous release sends and reads only ``role``.
+are 32 random bytes. The client chooses one of ``roles``.
 
 The two handshake classes do no I/O, so that the control server, the blocking client and the peer links can
 share them. Traffic after the handshake is neither encrypted nor signed here; between machines it runs over
@@ -28,7 +28,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from brokers.engine.control.protocol import (
-    AUTH,
     JOIN_SECRET,
     ControlError,
     LineStream,
@@ -61,10 +60,6 @@ May raise ``ControlError``.
 """
 
 
-class RoleNotOffered(ControlError):
-    """The server's port does not serve the client's role."""
-
-
 @dataclass(frozen=True, slots=True)
 class Challenge:
     """The first line of a handshake. It is valid for one connection, and for any one of ``roles``."""
@@ -74,8 +69,7 @@ class Challenge:
     nonce: bytes = field(default_factory=lambda: secrets.token_bytes(NONCE_BYTES))
 
     def encode(self) -> bytes:
-        roles = {"role": self.roles[0], "roles": self.roles}
-        return encode({"v": 1, **roles, "nonce": self.nonce.hex(), "hello": self.hello})
+        return encode({"v": 1, "roles": self.roles, "nonce": self.nonce.hex(), "hello": self.hello})
 
 
 class ServerHandshake:
@@ -112,7 +106,7 @@ class ServerHandshake:
             raise auth_failed(f"a handshake line is longer than {MAX_HANDSHAKE_LINE_BYTES} bytes")
         message = decode(line)
         check_version(message)
-        _check_role(message, self._role)
+        _check_role([message.get("role")], self._role)
         nonce, proof, hello = _nonce(message), _proof(message), _hello(message)
         transcript = _transcript(self._challenge.nonce, nonce, self._challenge.hello, hello)
         invitation_secret = self._lookup_secret(hello)
@@ -154,15 +148,13 @@ class ClientHandshake:
     def answer(self, line: bytes) -> bytes:
         """Return the client's response to the server's challenge.
 
-        Raise ``ControlError`` if the challenge is invalid, or ``RoleNotOffered`` if it is for other roles.
+        Raise ``ControlError`` if the challenge is invalid or is for other roles.
         """
         message = decode(line)
         if "error" in message:
             raise _rejection(message["error"])
         check_version(message)
-        roles = message.get("roles")
-        if not isinstance(roles, list) or self._role not in roles:
-            _check_role(message, self._role)
+        _check_role(message.get("roles"), self._role)
         nonce, self.server_hello = _nonce(message), _hello(message)
         transcript = _transcript(nonce, self._nonce, self.server_hello, self._hello)
         self._expected = _mac(self.secret, f"{self._role} server", transcript)
@@ -239,11 +231,10 @@ def _digest(hello: dict[str, Any]) -> bytes:
     return hashlib.sha256(canonical).digest()
 
 
-def _check_role(message: dict[str, Any], role: str) -> None:
-    other = message.get("role")
-    if other != role:
-        raise RoleNotOffered(
-            AUTH, f"this is a {role} connection, but the other side expects {other!r:.40}; check the port"
+def _check_role(expected: object, role: str) -> None:
+    if not isinstance(expected, list) or role not in expected:
+        raise auth_failed(
+            f"this is a {role} connection, but the other side expects {expected!r:.40}; check the port"
         )
 
 

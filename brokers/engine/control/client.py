@@ -93,13 +93,8 @@ class Endpoint(NamedTuple):
     name: str
     host: str
     port: int
-    legacy_port: int = 0
-    """The separate control port that the node has if it runs the previous release."""
     node_id: int = 0
     """The node that must answer, or 0 for any."""
-
-    def legacy(self) -> Endpoint:
-        return Endpoint(self.name, self.host, self.legacy_port)
 
     def check_identity(self, hello: dict[str, Any]) -> None:
         """Raise ``ControlError`` if another node answered, as happens when an IP address is reassigned."""
@@ -112,10 +107,7 @@ class Endpoint(NamedTuple):
 
 def endpoints_of(config: ClusterConfig) -> list[Endpoint]:
     """Return the control endpoints of the cluster's nodes, in configuration order."""
-    return [
-        Endpoint(node.name, config.address_of(node), node.peer, node.management, node.id)
-        for node in config.nodes
-    ]
+    return [Endpoint(node.name, config.address_of(node), node.peer, node.id) for node in config.nodes]
 
 
 def client_tls(config: ClusterConfig) -> SSLContext | None:
@@ -304,8 +296,6 @@ class ControlClient:
             reason = f"no answer within {timeout_s if sent else CONNECT_TIMEOUT_S:g} s"
             raise NodeTimeout(endpoint, reason, sent=sent) from None
         except (ControlError, EOFError, OSError) as error:
-            if isinstance(error, auth.RoleNotOffered) and endpoint.legacy_port:
-                return self._call(endpoint.legacy(), method, params, timeout_s)
             if self._invitation and isinstance(error, ControlError):
                 raise  # Only this node knows the invitation.
             raise NodeUnreachable(endpoint, describe_error(error), sent=sent) from error
@@ -476,8 +466,6 @@ async def _open_session_at(
         endpoint.check_identity(hello)
     except (ControlError, EOFError, OSError) as error:
         await stream.close()
-        if isinstance(error, auth.RoleNotOffered) and endpoint.legacy_port:
-            return await _open_session(endpoint.legacy(), secret, tls)
         raise NodeUnreachable(endpoint, describe_error(error), sent=False) from error
     except asyncio.CancelledError:
         writer.transport.abort()

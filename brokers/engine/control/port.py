@@ -11,11 +11,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from brokers.engine import machine_keys
-from brokers.engine.config import LOOPBACK, cluster_bind_addresses, local_address
+from brokers.engine.config import cluster_bind_addresses
 from brokers.engine.control import auth
 from brokers.engine.control.gate import Admission, Gate
 from brokers.engine.control.protocol import ControlError, auth_failed, decode
-from brokers.engine.core.metadata.login_throttle import source_key
 from brokers.engine.safe_log import unauthenticated_log
 
 Acceptor = Callable[[Admission, auth.Challenge], asyncio.Protocol]
@@ -32,26 +31,13 @@ async def listen(
     """Serve the roles in ``acceptors`` on the machine ``host``, over TLS if there are ``links``.
 
     Raise ``OSError`` if the port is in use.
-
-    Clients of the previous release can use only the first role of a challenge. That is the first role in
-    ``acceptors``, or the last one for a connection from ``forwarder_address``.
     """
-    forwarder = None if host == LOOPBACK else source_key(forwarder_address(local_address(host)))
 
     def accept(admission: Admission) -> _RoleSelector:
-        roles = tuple(reversed([*acceptors]) if admission.source == forwarder else acceptors)
-        return _RoleSelector(acceptors, auth.Challenge(roles, hello()), admission)
+        return _RoleSelector(acceptors, auth.Challenge(tuple(acceptors), hello()), admission)
 
     tls = None if links is None else lambda: links.server
     return await Gate.for_cluster_port().listen(accept, cluster_bind_addresses(host), port, tls)
-
-
-def forwarder_address(host: str) -> str:
-    """Return the source address of the control connections that the management port forwards to ``host``.
-
-    Other local clients of the previous release connect to the machine's host, and have that as their source.
-    """
-    return "::1" if ":" in host else LOOPBACK
 
 
 class _RoleSelector(asyncio.Protocol):

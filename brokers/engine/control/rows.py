@@ -219,7 +219,7 @@ class Node:
 
     @property
     def machine(self) -> str:
-        """The node's host. Older nodes report only their AMQP address."""
+        """The node's host. Without ``host``, it is taken from the AMQP address."""
         return self.host or self.amqp.rpartition(":")[0]
 
 

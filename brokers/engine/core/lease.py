@@ -47,10 +47,7 @@ MAX_EFFECT_DELAY_S = MAX_TRANSIT_S + MAX_UNDECIDED_S + LEASE_S
 
 
 class FrameType(IntEnum):
-    """The types of lease messages between nodes. Each has a sequence number or clock reading, and a log index.
-
-    Nodes older than ``peers.LEASE_FORMAT`` know only the first two types, without the variable-length trailer.
-    """
+    """The types of lease messages between nodes. Each has a sequence number or clock reading, and a log index."""
 
     FENCE = 0
     """Asks a peer to reply once it has applied a metadata log index. Carries the request number and that index."""
@@ -69,10 +66,7 @@ class FrameType(IntEnum):
     RELEASE = 4
     """The sender is shutting down and will not use its lease again."""
     READ_GRANT = 5
-    """Grants a lease that permits deliveries but no routing (see ``is_current``).
-
-    Requires ``peers.READ_GRANT_FORMAT``.
-    """
+    """Grants a lease that permits deliveries but no routing (see ``is_current``)."""
 
 
 _HEADER = Struct(">BQQ")
@@ -124,10 +118,8 @@ class TopologyLease:
         self._members = members
         self.voters: tuple[int, ...] = ()
         """The voters of the metadata group."""
-        self._peers: dict[int, bool] = {}
-        """Connected peers, and whether each supports leases."""
-        self._read_grant_peers: set[int] = set()
-        """Connected peers that support delivery-only leases (``FrameType.READ_GRANT``)."""
+        self._peers: dict[int, None] = {}
+        """The connected peers."""
         self.released: set[int] = set()
         """Peers that have announced their shutdown."""
         self._peer_clocks: dict[int, int] = {}
@@ -159,8 +151,6 @@ class TopologyLease:
         self._next_waiters: list[Callable[[], None]] = []
         self._reports: dict[int, tuple[int, dict[int, float]]] = {}
         """The index and lease expiries of each peer's highest ``FENCED``, which can precede the fence."""
-        self._reporting_peers: set[int] = set()
-        """Connected peers that have sent ``FENCED`` unasked, which earlier releases never do."""
         self._submitters: set[int] = set()
         """Nodes whose commands are among the entries being applied."""
         self._peer_fences: list[tuple[int, int, int]] = []
@@ -192,9 +182,8 @@ class TopologyLease:
         """Give up the lease permanently, so that peers need not wait for it to expire."""
         self._is_active = False
         self._expires_at = self._current_until = -inf
-        for node, supports_leases in self._peers.items():
-            if supports_leases:
-                self._send_frame(node, FrameType.RELEASE, 0, 0)
+        for node in self._peers:
+            self._send_frame(node, FrameType.RELEASE, 0, 0)
 
     def _update_expiry(self, now: float) -> None:
         if not self._is_active or not self.voters:
@@ -258,13 +247,8 @@ class TopologyLease:
             self._decided_at, self._checkpoint = self._checkpoint[0], (now, status)
 
     def _renew(self, node: int, now: float) -> None:
-        if self._peers[node]:
-            voters = b"".join(map(_VOTER.pack, self.voters))
-            self._send_frame(node, FrameType.RENEW, int(now * _MICROSECONDS), self._applied, voters)
-        else:
-            # During a rolling upgrade, an older peer counts as granting and holding a lease while it is connected.
-            self._grants[node] = now + LEASE_S
-            self._issued[node] = 0, now + LEASE_S
+        voters = b"".join(map(_VOTER.pack, self.voters))
+        self._send_frame(node, FrameType.RENEW, int(now * _MICROSECONDS), self._applied, voters)
 
     def applying(self, index: int) -> None:
         """Record that the metadata entry at ``index`` is being applied. Call ``applied`` after the last entry."""
@@ -279,7 +263,7 @@ class TopologyLease:
         now = self._clock()
         submitters, self._submitters = self._submitters, set()
         for node in submitters:
-            if self._peers.get(node):
+            if node in self._peers:
                 self._on_fence(node, 0, self._applied, now)
         waiting, self._peer_fences = self._peer_fences, []
         for node, number, index in waiting:
@@ -288,10 +272,8 @@ class TopologyLease:
         for node, (kind, index, expiry) in early.items():
             self._on_grant(node, kind, index, expiry, now)
 
-    def peer_up(self, node: int, *, supports_leases: bool, supports_read_grants: bool = False) -> None:
-        self._peers[node] = supports_leases
-        if supports_read_grants:
-            self._read_grant_peers.add(node)
+    def peer_up(self, node: int) -> None:
+        self._peers[node] = None
         self.released.discard(node)
         self._renew(node, self._clock())
         if self._fence is not None:
@@ -303,10 +285,8 @@ class TopologyLease:
         Lease grants in both directions stay in force: the peer may not have noticed the loss.
         """
         self._peers.pop(node, None)
-        self._read_grant_peers.discard(node)
         self._peer_clocks.pop(node, None)
         self._reports.pop(node, None)
-        self._reporting_peers.discard(node)
         self._peer_fences = [fence for fence in self._peer_fences if fence[0] != node]
 
     def receive(self, node: int, frame: bytes) -> None:
@@ -323,8 +303,6 @@ class TopologyLease:
         if kind is FrameType.FENCE:
             self._on_fence(node, number, index, now)
         elif kind is FrameType.FENCED:
-            if not number:
-                self._reporting_peers.add(node)
             self._on_fenced(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
         elif kind is FrameType.RENEW:
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
@@ -344,8 +322,6 @@ class TopologyLease:
         if not self._is_active or voters != self.voters:
             return
         is_decided = now < self._decided_at + MAX_UNDECIDED_S
-        if not is_decided and node not in self._read_grant_peers:
-            return
         # A peer that has not applied the previous grant's index cannot use another one, which would delay fences.
         previous_index, _ = self._issued.get(node, (0, -inf))
         if applied >= previous_index:
@@ -408,7 +384,7 @@ class TopologyLease:
         for node, (index, expiries) in self._reports.items():
             if index >= fence.index:
                 fence.expiries[node] = expiries
-        if not (expects_reports and self._peers.keys() <= self._reporting_peers):
+        if not expects_reports:
             self._request_reports(fence)
         self._complete_fence(now)
 
@@ -431,7 +407,7 @@ class TopologyLease:
         if index > self._applied:
             self._peer_fences.append((node, number, index))
             return
-        grants = self._outstanding_grants(now) if self._peers.get(node) else {}
+        grants = self._outstanding_grants(now)
         trailer = b"".join(_OUTSTANDING.pack(holder, expiry - now) for holder, expiry in grants.items())
         self._send_frame(node, FrameType.FENCED, number, index, trailer)
 

@@ -7,7 +7,6 @@ to a topology change that names an ``actor``.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -26,26 +25,20 @@ from brokers.engine.control.params import (
     table,
     text,
 )
-from brokers.engine.control.protocol import CONFLICT, ControlError, bad_params
+from brokers.engine.control.protocol import bad_params
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.engine.core.metadata.passwords import SALT_BYTES, hash_password, is_fast_hash, verify_password
+from brokers.engine.core.metadata.passwords import SALT_BYTES, hash_password, verify_password
 from brokers.engine.core.metadata.policies import Policy, stored_pattern
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT, TRAFFIC_CONTROL_FORMAT, USER_LIMITS_FORMAT
-from brokers.engine.core.queue.arguments import TRAFFIC_CONTROL_ARGUMENTS
 from brokers.engine.management.definitions import permission_rows, topic_permission_rows
 from brokers.engine.node.cluster.rpc import Api, Committer, check_exists
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.membership import Memberships
     from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.scheduler import Scheduler
 
-FORMAT_TIMEOUT_S = 10.0
-FORMAT_POLL_INTERVAL_S = 0.05
 MAX_NAME_CHARACTERS = 1024
 """The limit for names of users and policies. It leaves room for the distinguished name of a certificate."""
 
@@ -60,10 +53,6 @@ class DefinitionsApi(Api, ABC):
     @abstractmethod
     async def _execute(self, params: Params, method: m.Method) -> m.Method | None:
         """Execute an AMQP method as a client would, with the permissions of any ``actor``, and return the reply."""
-
-    @abstractmethod
-    async def _require_format(self, required: int, features: str) -> None:
-        """Raise ControlError ``conflict`` unless the cluster has the format that ``features`` need."""
 
     # -- users and permissions ------------------------------------------------------------------------
 
@@ -80,7 +69,7 @@ class DefinitionsApi(Api, ABC):
                 )
             password_hash = self._hash_password(name, password)
         tags = names(params, "tags") if params.get("tags") is not None else None
-        limits = await self._user_limits(params) if params.get("limits") else None
+        limits = table(params, "limits") if params.get("limits") else None
         with as_bad_params():
             command = commands.set_user(name, password_hash, tags, limits)
         return await self._commit(command)
@@ -88,17 +77,12 @@ class DefinitionsApi(Api, ABC):
     def _hash_password(self, name: str, password: str) -> str:
         # A new hash closes the user's connections, and provisioning tools set the same password on every run.
         user = self._state.users.get(name)
-        if user and is_fast_hash(user.password_hash) and verify_password(password, user.password_hash):
+        if user and verify_password(password, user.password_hash):
             return user.password_hash
         return hash_password(password, secrets.token_bytes(SALT_BYTES))
 
     async def do_set_user_limits(self, params: Params) -> object:
-        limits = await self._user_limits(params)
-        return await self._commit(commands.set_user_limits(text(params, "user"), limits))
-
-    async def _user_limits(self, params: Params) -> dict[str, object]:
-        await self._require_format(USER_LIMITS_FORMAT, "user limits")
-        return table(params, "limits")
+        return await self._commit(commands.set_user_limits(text(params, "user"), table(params, "limits")))
 
     async def do_delete_user(self, params: Params) -> object:
         return await self._commit(commands.delete_user(text(params, "name")))
@@ -145,8 +129,6 @@ class DefinitionsApi(Api, ABC):
             queue_type = ""
         with as_bad_params():
             command = commands.set_vhost(name, description, names(params, "tags", ()), queue_type)
-        if queue_type:
-            await self._require_format(RABBITMQ_4_FORMAT, "default queue types")
         return await self._commit(command)
 
     async def do_set_tracing(self, params: Params) -> object:
@@ -155,9 +137,6 @@ class DefinitionsApi(Api, ABC):
 
     async def do_set_deletion_protection(self, params: Params) -> object:
         vhost, on = self._vhost(params), flag(params, "on", True)
-        if not on and self._state.format < RABBITMQ_4_FORMAT:
-            return {}  # No virtual host can be protected yet.
-        await self._require_format(RABBITMQ_4_FORMAT, "protected virtual hosts")
         return await self._commit(commands.set_deletion_protection(vhost.name, on))
 
     async def do_delete_vhost(self, params: Params) -> object:
@@ -174,11 +153,9 @@ class DefinitionsApi(Api, ABC):
     async def do_set_global_parameter(self, params: Params) -> object:
         with as_bad_params():
             command = commands.set_global_parameter(text(params, "name"), params.get("value"))
-        await self._require_format(RABBITMQ_4_FORMAT, "global parameters")
         return await self._commit(command)
 
     async def do_delete_global_parameter(self, params: Params) -> object:
-        await self._require_format(RABBITMQ_4_FORMAT, "global parameters")
         return await self._commit(commands.delete_global_parameter(text(params, "name")))
 
     # -- policies -------------------------------------------------------------------------------------
@@ -197,8 +174,6 @@ class DefinitionsApi(Api, ABC):
             number(params, "priority", 0),
             arguments(params, "definition"),
         )
-        if any(f"x-{key}" in TRAFFIC_CONTROL_ARGUMENTS for key in policy.definition):
-            await self._require_format(TRAFFIC_CONTROL_FORMAT, "traffic control policies")
         vhost = self._vhost(params)
         is_new = policy.name not in (vhost.operator_policies if operator else vhost.policies)
         await self._commit(commands.set_policy(vhost.name, policy, operator))
@@ -271,14 +246,10 @@ class AdminApi(DefinitionsApi):
         self,
         metadata: Metadata,
         committer: Committer,
-        scheduler: Scheduler,
-        memberships: Memberships,
         broker: NodeBroker,
         connections: Callable[[str], Counter[str]],
     ) -> None:
         super().__init__(metadata)
-        self._scheduler = scheduler
-        self._memberships = memberships
         self._broker = broker
         self._committer = committer
         self._connections = connections
@@ -323,19 +294,6 @@ class AdminApi(DefinitionsApi):
 
     async def _commit(self, command: commands.Command) -> Row:
         return await self._committer.commit(command)
-
-    async def _require_format(self, required: int, features: str) -> None:
-        # A new cluster raises its format just after it starts, which is when definitions are imported.
-        deadline = self._scheduler.now() + FORMAT_TIMEOUT_S
-        while self._state.format < required:
-            if self._memberships.common_format() >= required and self._scheduler.now() < deadline:
-                await asyncio.sleep(FORMAT_POLL_INTERVAL_S)
-                continue
-            raise ControlError(
-                CONFLICT,
-                f"{features} need cluster format {required}, and the cluster has {self._state.format}; "
-                "upgrade and start all nodes, then try again",
-            )
 
     async def _execute(self, params: Params, method: m.Method) -> m.Method | None:
         vhost = self._vhost(params).name

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -56,7 +57,7 @@ class AttachmentsApi(Api):
             "cluster_id": config.cluster_id,
             "name": config.name,
             "next_id": config.next_free_id,
-            "nodes": [node.as_json() for node in config.nodes],
+            "nodes": [asdict(node) for node in config.nodes],
             "certificates": sorted(links.trusted),
             "key": attachment_key(self._credentials.secrets.current).hex(),
             "password": self._credentials.console_passwords.current.decode(),

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from brokers.engine.control import rows
 from brokers.engine.control.listing import MAX_PAGE_SIZE, Query, select
-from brokers.engine.control.params import Params, flag, number, text
+from brokers.engine.control.params import Params, number, text
 from brokers.engine.control.protocol import ControlError, bad_params, not_found
 from brokers.engine.control.rows import Row, consumer_activity, row_of
 from brokers.engine.control.text_codes import TextCode, coded_text
@@ -454,9 +454,7 @@ class ClientsApi(Api):
 
     async def do_client_acts_here(self, params: Params) -> list[Row]:
         activity, since = self._broker.activity, number(params, "since")
-        # A console of an earlier release cannot describe these rows, and does not ask for them.
-        api_changes = activity.api_changes_since(since) if flag(params, "api_changes", False) else []
-        return [*activity.since(since), *api_changes]
+        return [*activity.since(since), *activity.api_changes_since(since)]
 
     def _owner(self, connection_id: str) -> int:
         """Return the node that owns a connection ID. Raise ControlError ``not-found`` if it is unreachable."""

@@ -1,7 +1,7 @@
 """Records which machine runs the cluster's console.
 
 Two consoles with separate SQLite databases would take each other's tasks and write to the same archive. The
-record is a tag of the reserved virtual host, so it is replicated and nodes of earlier releases can store it too.
+record is a tag of the reserved virtual host, so it is replicated.
 
 The record includes the console's *fencing token*, which is new for every claim. ``ConsoleFence`` refuses the calls
 of a console with another token (decision 0108).
@@ -10,19 +10,13 @@ of a console with another token (decision 0108).
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
-from hashlib import sha256
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from brokers.engine.config import ClusterConfig
 from brokers.engine.control.params import Params, text
 from brokers.engine.control.protocol import CONSOLE_TOKEN, FENCED, ControlError, outcome_unknown
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.engine.files import write_atomically
 from brokers.engine.node.cluster.rpc import Api, Committer, Method
 
 if TYPE_CHECKING:
@@ -37,10 +31,6 @@ _NODE_TAG_PREFIX: Final = "node:"
 _TOKEN_TAG_PREFIX: Final = "token:"  # noqa: S105  A prefix, not a secret.
 _MINORITY_METHODS: Final = frozenset({"shutdown", "archive_heads", "archive_open", "archive_read"})
 """Fenced methods that do not wait for a lease: they are needed in an outage, and change no replicated data."""
-_LEGACY_COPY: Final = "console"
-_LEGACY_HOST: Final = "console-host"
-
-_log = logging.getLogger(__name__)
 
 
 class ConsoleHostApi(Api):
@@ -54,7 +44,6 @@ class ConsoleHostApi(Api):
         self._broker = broker
         self._commit = committer.commit
         self._await_result = committer.await_result
-        self._legacy_host = remove_legacy_copies(self._local.config, self._local.me.name)
 
     async def do_console_host(self, params: Params) -> object:
         await self._await_result(self._broker.await_lease)
@@ -62,7 +51,7 @@ class ConsoleHostApi(Api):
         tags = () if vhost is None else vhost.tags
         hosts = [node.host for node in self._local.config.nodes if f"{_NODE_TAG_PREFIX}{node.id}" in tags]
         hosts += [tag.removeprefix(_TAG_PREFIX) for tag in tags if tag.startswith(_TAG_PREFIX)]
-        return {"host": hosts[0] if hosts else self._legacy_host, "is_claimed": bool(hosts)}
+        return {"host": hosts[0] if hosts else ""}
 
     async def do_set_console_host(self, params: Params) -> object:
         host = text(params, "host")
@@ -123,36 +112,3 @@ class ConsoleFence:
         return next(
             (tag.removeprefix(_TAG_PREFIX) for tag in vhost.tags if tag.startswith(_TAG_PREFIX)), None
         )
-
-
-def remove_legacy_copies(config: ClusterConfig, node_name: str) -> str:
-    """Delete the copies of the console's database and key that earlier releases stored on this machine's nodes.
-
-    Return the address of the machine that made this node's copy, or an empty string. Without it, a machine with an
-    outdated database could take over the console after the upgrade.
-    """
-    directory = config.data_dir(node_name)
-    copy, host_file = directory / _LEGACY_COPY, directory / _LEGACY_HOST
-    if copy.exists():
-        write_atomically(host_file, _read_legacy_host(config, copy).encode())
-        _log.warning("deleting %s: the console's database is now part of encrypted backups", copy)
-    # Removed nodes leave their directories behind. Every member converts its own copy.
-    other_members = {config.data_dir(node.name) for node in config.local_nodes} - {directory}
-    for pattern in (f"*/{_LEGACY_COPY}", f"*/.{_LEGACY_COPY}.*.tmp"):
-        for path in directory.parent.glob(pattern):
-            if path.parent not in other_members:
-                path.unlink(missing_ok=True)
-    return host_file.read_text(encoding="utf-8") if host_file.exists() else ""
-
-
-def _read_legacy_host(config: ClusterConfig, copy: Path) -> str:
-    try:
-        with copy.open("rb") as file:
-            digest = json.loads(file.readline())["machine"]
-    except (ValueError, KeyError, TypeError) as error:
-        _log.warning(
-            "cannot tell from the old database copy %s which machine runs the console: %s", copy, error
-        )
-        return ""
-    hosts = (node.host for node in config.nodes if sha256(node.certificate.encode()).hexdigest() == digest)
-    return next(hosts, "")

@@ -84,6 +84,3 @@ class DryRun(DefinitionsApi):
         if isinstance(decision, AmqpError):
             raise to_control_error(decision)
         return decision
-
-    async def _require_format(self, required: int, features: str) -> None:
-        """Accept all features, because a new cluster has the newest format."""

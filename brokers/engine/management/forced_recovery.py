@@ -16,7 +16,7 @@ from brokers.engine.config import RECOVERIES, ClusterConfig
 from brokers.engine.control.params import Params, flag, number, numbers, table
 from brokers.engine.control.protocol import conflict
 from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state import ZONES_FORMAT, MetadataState
+from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.queue import entries
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
@@ -49,7 +49,7 @@ class Survivor(NamedTuple):
     complete_until: int
     """The replica has all messages confirmed before this Unix time in milliseconds. 0 if unknown."""
     required_index: int = 0
-    """The replica votes only for candidates whose log reaches this index. Earlier releases do not report it."""
+    """The replica votes only for candidates whose log reaches this index."""
 
 
 def survivors_by_group(answers: Iterable[Mapping[str, Any]]) -> dict[int, list[Survivor]]:
@@ -237,9 +237,6 @@ class ForcedRecoveryApi(Api):
         With ``keep_nodes``, no node is removed and only the ID changes.
         """
         lost = () if flag(params, "keep_nodes", False) else self._local.config.lost.values()
-        # All remaining nodes have answered ``survivors``, so they support the next command. Raise the format
-        # only to the one that introduced that command, because an upgrade may be in progress.
-        await self._commit(commands.raise_format(ZONES_FORMAT))
         return await self._commit(
             commands.give_up_nodes(lost, self._local.me.id, uuid4().hex, number(params, "next_group", low=1))
         )

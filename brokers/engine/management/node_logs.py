@@ -7,10 +7,9 @@ from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
 from brokers.engine.config import NodeConfig
-from brokers.engine.control import protocol
 from brokers.engine.control.log_rows import LEVELS, MAX_ENTRIES, LogQuery, NodeLog
 from brokers.engine.control.params import Params, as_bad_params, number, table, text
-from brokers.engine.control.protocol import ControlError, bad_params, conflict, not_found, unavailable
+from brokers.engine.control.protocol import bad_params, conflict, not_found, unavailable
 from brokers.engine.log_files import read_node_log
 from brokers.engine.node.cluster.rpc import BROADCAST_TIMEOUT_S, Api, Calls
 
@@ -41,14 +40,7 @@ class NodeLogsApi(Api):
         neighbors = [other for other in self._local.config.nodes if other.host == node.host]
         reader = next((other for other in (node, *neighbors) if other.id in self._peers.links), None)
         if reader is not None:
-            try:
-                return await self._calls.call_node(reader.id, "local_node_log", params, BROADCAST_TIMEOUT_S)
-            except ControlError as error:
-                if error.code == protocol.UNKNOWN_METHOD:
-                    raise conflict(
-                        f"{reader.name} runs a release that cannot send logs; upgrade it"
-                    ) from error
-                raise
+            return await self._calls.call_node(reader.id, "local_node_log", params, BROADCAST_TIMEOUT_S)
         if (copy := self._copies.get(node.id)) is None:
             raise unavailable(
                 f"{node.name} is unreachable and its machine has reported no exit: the machine or container is "

@@ -10,7 +10,7 @@ from brokers.engine.control.params import Params, text
 from brokers.engine.control.protocol import NO_QUORUM, ControlError, bad_params, conflict, outcome_unknown
 from brokers.engine.control.rows import Row, parse_row
 from brokers.engine.core.amqp.properties import MAX_TTL_MS
-from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT, MetadataState
+from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.engine.core.queue.arguments import RATE_EXPECTATION, STREAM, parse_rate
 from brokers.engine.core.queue.gate import Gate
@@ -90,11 +90,6 @@ class TrafficControlApi(LeaderApi):
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _gate(self, queue: LeaderQueue) -> Gate:
-        if self._state.format < TRAFFIC_CONTROL_FORMAT:
-            raise conflict(
-                f"traffic control needs cluster format {TRAFFIC_CONTROL_FORMAT}, and the cluster has "
-                f"{self._state.format}; upgrade and start all nodes, then try again"
-            )
         if queue.info.type in (STREAM, DELAY_QUEUE):
             raise conflict(
                 f"cannot control the deliveries of {queue.info.name!r}: only classic and quorum queues support that"

@@ -579,9 +579,7 @@ class Node:
                 self.queues,
                 self.repairs,
             ),
-            AdminApi(
-                self.metadata, committer, self.scheduler, self.memberships, self.broker, self.view.connections
-            ),
+            AdminApi(self.metadata, committer, self.broker, self.view.connections),
             ClientsApi(
                 self.metadata, self.local, self.peers, self.calls, self.queues, self.broker, client_rows
             ),
@@ -703,7 +701,7 @@ class Node:
             self._tasks[-1].add_done_callback(self.scheduler.fail_on_error)
         self.scheduler.wake()
         await self.startup.join()
-        await self._definitions.run(self.calls.call, self.metadata.state.format)
+        await self._definitions.run(self.calls.call)
         hosts = await self.listener.start()
         self.clock.in_use = True
         self.local.ready.set()

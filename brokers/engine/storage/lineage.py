@@ -28,7 +28,7 @@ MAX_RECORDS: Final = 2048
 """A process that connects to a peer takes two records. A process that stays alone takes none."""
 
 _UNLISTED: Final = 0
-"""Stands for the processes that wrote the log before it had a lineage file. No process has this boot ID."""
+"""Stands for the processes that wrote the log before this file was lost. No process has this boot ID."""
 _RUNNING: Final[Position] = (2**64 - 1, 0)
 _SUPERSEDED: Final[Position] = (2**64 - 1, 1)
 
@@ -49,7 +49,6 @@ class Lineage:
     def __init__(self, folder: Path, disk: Disk, end: Position) -> None:
         self._path = folder / FILE_NAME
         self._disk = disk
-        self._log_end = end
         if not self._path.exists():
             write_file(disk, self._path, _pack(0, _UNLISTED, end).ljust(FILE_BYTES, b"\0"))
             disk.sync_folder(folder)
@@ -67,11 +66,6 @@ class Lineage:
         """Record the current process as a writer of the log. Call this before a peer learns its synced position."""
         if boot not in self._ends:
             self._write(boot, _RUNNING)
-
-    def add_previous(self, boot: int) -> None:
-        """Record the previous process as a writer of the log, if its release did not do so itself."""
-        if boot not in self._ends:
-            self._write(boot, self._log_end)
 
     def supersede(self, boot: int) -> None:
         """Stop reporting the writes of process ``boot`` as missing, now that the log records their loss."""

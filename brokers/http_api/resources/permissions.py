@@ -102,10 +102,10 @@ def _put(request: Request, section: str, model: type[BaseModel], vhost: str, use
         if error.code == NOT_FOUND:
             raise bad_request("vhost_or_user_not_found") from None
         raise
-    return created_or_updated(result.get("created", False))
+    return created_or_updated(result["created"])
 
 
 def _delete(request: Request, section: str, **params: str | None) -> Response:
-    if not request.change(f"delete_{section}", **params).get("existed", True):
+    if not request.change(f"delete_{section}", **params)["existed"]:
         raise not_found()
     return NO_CONTENT

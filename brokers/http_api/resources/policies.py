@@ -112,4 +112,4 @@ def _set_policy(request: Request, method: str, vhost: str, name: str) -> Respons
         if error.code == BAD_PARAMS:
             raise validation_failed(error.text) from None
         raise
-    return created_or_updated(result.get("created", False))
+    return created_or_updated(result["created"])

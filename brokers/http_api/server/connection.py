@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Final, cast
 
 import h11
@@ -25,12 +24,6 @@ IDLE_TIMEOUT_S: Final = 60.0
 REQUEST_TIMEOUT_S: Final = 600.0
 """Time to upload the body of an authenticated request and to process it."""
 MAX_HEADER_BYTES: Final = 32 << 10
-
-_TLS_HANDSHAKE: Final = b"\x16"
-"""The first byte of a TLS connection (RFC 8446, section 5.1)."""
-
-TlsFallback = Callable[[str, Admission], asyncio.Protocol | None]
-"""Returns the protocol for the client at an address that starts TLS on a plain port, or None to reject it."""
 
 
 def server_config(app: ASGIApp) -> uvicorn.Config:
@@ -80,16 +73,9 @@ class _Tunnel:
 class HttpConnection(H11Protocol):
     """A connection with deadlines. Its gate counts it as authenticated only during an authenticated request."""
 
-    def __init__(
-        self,
-        config: uvicorn.Config,
-        state: ServerState,
-        tls_fallback: TlsFallback | None,
-        admission: Admission,
-    ) -> None:
+    def __init__(self, config: uvicorn.Config, state: ServerState, admission: Admission) -> None:
         super().__init__(config, state, {CONNECTION: self, ON_AUTHENTICATED: self._on_authenticated})
         self._admission = admission
-        self._tls_fallback = tls_fallback
         self._abort_timer: asyncio.TimerHandle | None = None
         self._is_open = True
         self._tunnel: _Tunnel | None = None
@@ -99,7 +85,9 @@ class HttpConnection(H11Protocol):
         self.set_deadline(FIRST_REQUEST_TIMEOUT_S)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._detach()
+        self._is_open = False
+        if self._abort_timer is not None:
+            self._abort_timer.cancel()
         self._admission.release()
         if self._tunnel is not None:
             self._tunnel.reader.feed_eof()
@@ -110,17 +98,8 @@ class HttpConnection(H11Protocol):
     def data_received(self, data: bytes) -> None:
         if self._tunnel is not None:
             self._tunnel.reader.feed_data(data)
-            return
-        fallback, self._tls_fallback = self._tls_fallback, None
-        is_tls = data.startswith(_TLS_HANDSHAKE)
-        protocol = fallback(self.client[0], self._admission) if fallback and is_tls and self.client else None
-        if protocol is None:
+        else:
             super().data_received(data)
-            return
-        self._detach()
-        self.transport.set_protocol(protocol)
-        protocol.connection_made(self.transport)
-        protocol.data_received(data)
 
     def _should_upgrade(self) -> bool:
         """Pass WebSocket handshakes to the application as ordinary requests, so that the console answers them."""
@@ -159,9 +138,3 @@ class HttpConnection(H11Protocol):
         if self._abort_timer is not None:
             self._abort_timer.cancel()
         self._abort_timer = self.loop.call_later(seconds, self.transport.abort) if self._is_open else None
-
-    def _detach(self) -> None:
-        self._is_open = False
-        self.connections.discard(self)
-        if self._abort_timer is not None:
-            self._abort_timer.cancel()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from email.utils import formatdate
@@ -18,14 +17,13 @@ from uvicorn.server import ServerState
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control import overview_rows
 from brokers.engine.control.client import ControlClient, cached_client, describe_error
-from brokers.engine.control.gate import Admission, Gate
+from brokers.engine.control.gate import Gate
 from brokers.engine.control.protocol import unavailable
 from brokers.engine.node.listeners.tls import TlsCertificates
 from brokers.http_api.asgi import ManagementApp
 from brokers.http_api.console.proxy import ConsoleProxy
 from brokers.http_api.gateway import Gateway
 from brokers.http_api.prometheus.app import MetricsApp
-from brokers.http_api.server import legacy_control
 from brokers.http_api.server.connection import HttpConnection, server_config
 from brokers.http_api.server.settings import IPV6_LOOPBACK, Listener, Service, Settings
 
@@ -129,17 +127,9 @@ class HttpServer:
         apps = self._apps[listener.node]
         config = apps.metrics if listener.service is Service.PROMETHEUS else apps.management
         tls = self._tls.context if self._tls is not None and listener.service is Service.HTTPS else None
-        fallback = (
-            partial(self._accept_legacy_control, listener.node) if listener.service is Service.HTTP else None
-        )
-        factory: Callable[[Admission], HttpConnection] = partial(
-            HttpConnection, config, self._state, fallback
-        )
+        factory = partial(HttpConnection, config, self._state)
         self._servers[listener] = await self._gate.listen(factory, listener.host, listener.port, tls)
         _log.info("opened %s on %s, port %d", listener.purpose, listener.host, listener.port)
-
-    def _accept_legacy_control(self, node: str, host: str, admission: Admission) -> asyncio.Protocol | None:
-        return legacy_control.accept(self._config, node, host, admission)
 
     def _report(self, levels_by_problem: dict[str, int]) -> None:
         for problem, level in levels_by_problem.items():

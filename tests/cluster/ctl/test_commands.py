@@ -47,7 +47,7 @@ def test_documented_commands_succeed(ctl: Ctl) -> None:
 
 def test_a_change_is_attributed_to_the_cli(ctl: Ctl, node: Cluster) -> None:
     ctl("add_vhost attributed")
-    rows = node.control.call("client_acts", {"since": 0, "api_changes": True})["rows"]
+    rows = node.control.call("client_acts", {"since": 0})["rows"]
     assert [(row["user"], row["name"]) for row in rows if row["target"] == "attributed"] == [
         ("rmq-cli", "CLI")
     ]

@@ -218,7 +218,7 @@ def test_changes_are_recorded_once_with_the_user_and_without_passwords(
     actor = {"user": "guest", "peer": "127.0.0.1:1"}
     for method in ("declare_queue", "purge_queue"):
         cluster.control.call(method, {"name": "recorded", "actor": actor})
-    rows = cluster.control.call("client_acts", {"since": int(started), "api_changes": True})["rows"]
+    rows = cluster.control.call("client_acts", {"since": int(started)})["rows"]
     assert [
         (row["user"], row["act"], row["resource"]) for row in rows if row["target"] in ("recorded", "missing")
     ] == [
@@ -227,7 +227,6 @@ def test_changes_are_recorded_once_with_the_user_and_without_passwords(
         ("guest", "purged", "queue"),
     ]
     assert "top-secret" not in str(rows)
-    assert cluster.control.call("client_acts", {"since": int(started)})["rows"] == []
 
 
 def test_documented_examples_succeed(api: httpx.Client, tmp_path: Path) -> None:

@@ -52,7 +52,7 @@ def test_messages_are_not_size_limited_or_recorded(api: httpx.Client, cluster: C
     assert api.post(PUBLISH, json={**MESSAGE, "payload": LARGE}).json() == {"routed": True}
     get = {"count": 10**15, "ackmode": "ack_requeue_false", "encoding": "auto"}
     assert [message["payload"] for message in api.post("queues/%2F/q/get", json=get).json()] == [LARGE]
-    rows = cluster.control.call("client_acts", {"since": 0, "api_changes": True})["rows"]
+    rows = cluster.control.call("client_acts", {"since": 0})["rows"]
     assert {row["resource"] for row in rows if row["name"] == "HTTP API"} == {"queue"}
 
 

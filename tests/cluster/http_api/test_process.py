@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import socket
-import ssl
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from brokers.engine import machine_keys
 from brokers.engine.config import ClusterConfig
-from brokers.engine.control import auth
-from brokers.engine.control.client import client_tls
 from brokers.engine.credentials import Credential
 from brokers.supervisor.rotation import rotate
 from tests.cluster.ctl.runner import Ctl
-from tests.cluster.harness import Cluster, Control, free_base_port
+from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.management_api import running_api
-from tests.timeouts import WAIT_TIMEOUT_S
 
 
 def is_open(port: int) -> bool:
@@ -81,33 +75,3 @@ def test_listeners_follow_the_membership(make_cluster: Callable[..., Cluster]) -
         cluster.wait_for(lambda: is_open(added.management), "the new node's port is open")
         ClusterConfig.remove_node(cluster.config.home, added.name)
         cluster.wait_for(lambda: not is_open(added.management), "the removed node's port is closed")
-
-
-def test_console_of_the_previous_release_reaches_the_node_at_the_management_port(
-    make_cluster: Callable[..., Cluster],
-) -> None:
-    cluster, host = make_cluster(nodes=1), "127.0.0.2"
-    node = replace(
-        cluster.node("node1"), host=host, certificate=machine_keys.certificate(cluster.config.folder)
-    )
-    cluster.config = config = replace(cluster.config, host=host, nodes=(node,))
-    config.save()
-    cluster.control, tls = Control.from_config(config), client_tls(config)
-    assert tls is not None
-
-    def connect(source: str) -> ssl.SSLSocket:
-        with socket.create_connection((host, node.management), WAIT_TIMEOUT_S, (source, 0)) as plain:
-            return tls.wrap_socket(plain)
-
-    with running_api(cluster):
-        cluster.start()
-        with connect(host) as connection, connection.makefile("rb") as lines:
-            challenge = json.loads(lines.readline())
-            del challenge["roles"]  # The previous release reads only "role".
-            handshake = auth.ClientHandshake(config.secret(), auth.CONTROL)
-            connection.sendall(handshake.answer(json.dumps(challenge).encode()))
-            handshake.finish(lines.readline())
-            connection.sendall(b'{"v":1,"id":1,"method":"ping"}\n')
-            assert json.loads(lines.readline())["result"]["node"] == "node1"
-        with pytest.raises(ssl.SSLError):
-            connect("127.0.0.3")

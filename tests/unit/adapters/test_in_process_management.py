@@ -61,15 +61,15 @@ CHANGES: Final[dict[str, tuple[Callable[[Administration], None], dict[str, Any]]
 
 
 @pytest.mark.parametrize("method", CHANGES)
-def test_change_is_one_call_that_the_previous_release_accepts(method: str) -> None:
+def test_change_is_one_control_call(method: str) -> None:
     calls = []
 
-    def previous_release(*arguments: object) -> dict[str, Any]:
+    def node(*arguments: object) -> dict[str, Any]:
         calls.append(arguments)
-        return {}
+        return {"created": True, "existed": True}
 
     change, params = CHANGES[method]
-    change(EmbeddedAdministration(previous_release))
+    change(EmbeddedAdministration(node))
     assert calls == [(method, params, COMMIT_TIMEOUT_S)]
 
 
@@ -91,7 +91,7 @@ def test_clearing_a_missing_permission_raises_not_found() -> None:
         EmbeddedAdministration(lambda *arguments: {"existed": False}).clear_permission(USER, VHOST)
 
 
-def test_reads_use_only_calls_of_the_previous_release() -> None:
+def test_reads_return_the_matching_rows_of_the_node() -> None:
     results = {
         "list_permissions": [asdict(PERMISSION), asdict(Permission("other", VHOST))],
         "list_topic_permissions": [asdict(TOPIC_PERMISSION)],

@@ -211,7 +211,6 @@ HEADERS: Mapping[bytes, st.SearchStrategy[bytes]] = {
     b"BCC": _routing_keys,
     b"x-deduplication-header": strings | integers,
     b"x-cache-ttl": _plausible(*_LIMIT_VALUES, "5"),
-    b"x-deduplication-window": _plausible("1,1", "0,0", "²,0", "9" * 20 + "," + "9" * 20),
     b"x-stream-offset": integers,
     b"x-restored-from": strings,
     b"x-replayed-from": values,

@@ -68,7 +68,7 @@ async def management_port(
         home, ConsoleAddress(*console.sockets[0].getsockname()), is_local_only=is_local_only
     )
     app, state = ManagementApp(cast(Gateway, None), prefix, console=target), ServerState()
-    factory = partial(connection.HttpConnection, connection.server_config(app), state, None)
+    factory = partial(connection.HttpConnection, connection.server_config(app), state)
     server = await Gate("HTTP", 20, 20).listen(factory, "127.0.0.1", 0)
     try:
         yield Port(server.sockets[0].getsockname(), console, accepted, writers)

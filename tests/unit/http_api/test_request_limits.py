@@ -108,9 +108,7 @@ def test_client_that_does_not_finish_its_headers_is_disconnected(monkeypatch: py
 
     async def scenario() -> None:
         config, gate = connection.server_config(ManagementApp(cast(Gateway, StubNode()))), Gate("HTTP", 2, 2)
-        server = await gate.listen(
-            partial(connection.HttpConnection, config, ServerState(), None), "127.0.0.1", 0
-        )
+        server = await gate.listen(partial(connection.HttpConnection, config, ServerState()), "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         writer.write(b"GET / HTTP/1.1\r\n")
         assert await asyncio.wait_for(reader.read(), WAIT_TIMEOUT_S) == b""

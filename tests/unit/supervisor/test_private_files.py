@@ -1,4 +1,4 @@
-"""The data directory is closed to other users, including the files of earlier releases."""
+"""The data directory is closed to other users, including files that already exist."""
 
 from __future__ import annotations
 

@@ -10,17 +10,27 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping
 
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.messages.table_values import fields_to_json, to_compact_json
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.global_parameters import check_global_parameter
 from brokers.engine.core.metadata.passwords import parse_hash
 from brokers.engine.core.metadata.policies import Policy, check_limits, check_policy
-from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT
-from brokers.engine.core.metadata.topology import Binding, Drain, Exchange, NodeInfo, Permission, QueueInfo
+from brokers.engine.core.metadata.topology import (
+    DEFAULT_VHOST,
+    Binding,
+    Drain,
+    Exchange,
+    NodeInfo,
+    Permission,
+    QueueInfo,
+)
 from brokers.engine.core.queue.arguments import check_default_queue_type
 from brokers.engine.core.routing.patterns import check_pattern
 
 Command = dict[str, object]
+
+_FULL_PERMISSION = Permission(".*", ".*", ".*")
 
 
 def encode_command(command: Command) -> bytes:
@@ -52,8 +62,16 @@ def performed_by(command: Command, user: str) -> Command:
 # The cluster
 
 
-def bootstrap(cluster: str, user: str, password_hash: str, nodes: Iterable[NodeInfo] = ()) -> Command:
-    """Build a cluster's first command, which creates vhost ``/``, an administrator and the initial nodes.
+def bootstrap(
+    cluster: str,
+    user: str,
+    password_hash: str,
+    nodes: Iterable[NodeInfo] = (),
+    vhost: str = DEFAULT_VHOST,
+    tags: Iterable[str] = ("administrator",),
+    permission: Permission = _FULL_PERMISSION,
+) -> Command:
+    """Build a cluster's first command, which creates a vhost, a user (unless it is empty) and the initial nodes.
 
     Raise ``ValueError`` if the password hash is malformed.
     """
@@ -61,19 +79,14 @@ def bootstrap(cluster: str, user: str, password_hash: str, nodes: Iterable[NodeI
     return {
         "op": "bootstrap",
         "cluster": cluster,
+        "format": NEWEST_FORMAT,
         "user": user,
         "password_hash": password_hash,
         "nodes": [[node.id, node.name, dict(node.addresses)] for node in nodes],
+        "vhost": vhost,
+        "tags": list(tags),
+        **fields_to_json(permission),
     }
-
-
-def with_default_access(command: Command, vhost: str, tags: Iterable[str], permission: Permission) -> Command:
-    """Return a ``bootstrap`` command with another vhost, tags and permission. Its user may be empty, for none.
-
-    The cluster then starts with ``TRAFFIC_CONTROL_FORMAT``, so that its first queues already honor all arguments.
-    """
-    access = {"vhost": vhost, "tags": list(tags), **fields_to_json(permission)}
-    return {**command, "access": access, "format": TRAFFIC_CONTROL_FORMAT}
 
 
 def raise_format(format_: int) -> Command:
@@ -144,14 +157,14 @@ def set_automatic_balance(enabled: bool) -> Command:
 def set_global_parameter(name: str, value: object) -> Command:
     """Build a command that sets a global parameter. Its result is ``{"created": bool}``.
 
-    The cluster must support ``RABBITMQ_4_FORMAT``. Raise ``ValueError`` for an invalid name or value.
+    Raise ``ValueError`` for an invalid name or value.
     """
     check_global_parameter(name, value)
     return {"op": "set_global_parameter", "name": name, "value": value}
 
 
 def delete_global_parameter(name: str) -> Command:
-    """Build a command that deletes a global parameter. The cluster must support ``RABBITMQ_4_FORMAT``."""
+    """Build a command that deletes a global parameter."""
     return {"op": "delete_global_parameter", "name": name}
 
 
@@ -163,7 +176,7 @@ def set_vhost(
 ) -> Command:
     """Create or update a vhost. A ``default_queue_type`` of None leaves it unchanged, and "" removes it.
 
-    To set one, the cluster must support ``RABBITMQ_4_FORMAT``. Raise ``ValueError`` for an unknown type.
+    Raise ``ValueError`` for an unknown type.
     """
     command: Command = {"op": "set_vhost", "vhost": name, "description": description, "tags": list(tags)}
     if default_queue_type is not None:
@@ -177,7 +190,7 @@ def set_tracing(vhost: str, enabled: bool) -> Command:
 
 
 def set_deletion_protection(vhost: str, enabled: bool) -> Command:
-    """Build a command that protects a vhost from deletion. The cluster must support ``RABBITMQ_4_FORMAT``."""
+    """Build a command that protects a vhost from deletion."""
     return {"op": "set_deletion_protection", "vhost": vhost, "on": enabled}
 
 
@@ -211,7 +224,7 @@ def set_user(
 def set_user_limits(user: str, limits: Mapping[str, object]) -> Command:
     """Build a command that changes the named limits of a user. A negative value removes a limit.
 
-    The cluster must support ``USER_LIMITS_FORMAT``. Raise ``AmqpError`` 406 for an unknown limit.
+    Raise ``AmqpError`` 406 for an unknown limit.
     """
     check_limits(limits, "user")
     return {"op": "set_user_limits", "user": user, "limits": dict(limits)}

@@ -5,8 +5,6 @@ The error texts are part of the interface, because applications and users search
 
 from __future__ import annotations
 
-from collections.abc import Container
-
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.errors import resource
 from brokers.engine.core.messages.table_values import Arguments, string_argument, type_name, values_equal
@@ -17,16 +15,9 @@ from brokers.engine.core.routing.delayed import DELAYED_TYPE
 
 
 def check_queue_equivalent(
-    queue: QueueInfo,
-    durable: bool,
-    auto_delete: bool,
-    exclusive: str | None,
-    arguments: Arguments,
-    ignored: Container[str] = (),
+    queue: QueueInfo, durable: bool, auto_delete: bool, exclusive: str | None, arguments: Arguments
 ) -> None:
     """Check the redeclaration of a queue. ``exclusive`` is the connection ID for an exclusive declaration.
-
-    The ``ignored`` arguments may differ.
 
     Raises:
         AmqpError: 405 if the queue's exclusive owner differs, 406 if another property or argument differs.
@@ -37,8 +28,7 @@ def check_queue_equivalent(
     checker.field("durable", queue.durable, durable)
     checker.field("auto_delete", queue.auto_delete, auto_delete)
     for key in QUEUE_ARGUMENTS:
-        if key not in ignored:
-            checker.argument(key, queue.arguments, arguments)
+        checker.argument(key, queue.arguments, arguments)
 
 
 def check_exchange_equivalent(

@@ -111,11 +111,6 @@ class NodeRemoved:
     node: NodeInfo
 
 
-@dataclass(frozen=True, slots=True)
-class FormatRaised:
-    """The cluster format was raised, so queues may use the features that older nodes lack."""
-
-
 Event = (
     QueueCreated
     | QueueChanged
@@ -129,5 +124,4 @@ Event = (
     | PoliciesChanged
     | NodeChanged
     | NodeRemoved
-    | FormatRaised
 )

@@ -1,8 +1,6 @@
 """RabbitMQ-compatible password hashes, so that users can be migrated with their passwords.
 
-A stored hash is the algorithm name, a dollar sign, and the base64-encoded salt and digest. Older releases
-used scrypt (RFC 7914) in the form ``scrypt$n$r$p$salt$key``. Verifying an scrypt hash takes tens of
-milliseconds and 16 MiB, so do not do it on an event loop thread.
+A stored hash is the algorithm name, a dollar sign, and the base64-encoded salt and digest.
 """
 
 from __future__ import annotations
@@ -21,18 +19,14 @@ ALGORITHM: Final = "rabbit_password_hashing_sha512"
 SHA256: Final = "rabbit_password_hashing_sha256"
 """RabbitMQ's default algorithm."""
 _DIGESTS: Final = {SHA256: hashlib.sha256, ALGORITHM: hashlib.sha512}
-_MAX_COST: Final = 2**20
-_MAX_MEMORY_BYTES: Final = 256 * 1024 * 1024
 
 PasswordVerifier = Callable[[bytes], bool]
 """Returns whether the given bytes are the correct password."""
 
 
 def parse_hash(stored: str) -> PasswordVerifier:
-    """Return a verifier for a stored hash. Raise ``ValueError`` if it is malformed or too costly to verify."""
+    """Return a verifier for a stored hash. Raise ``ValueError`` if it is malformed."""
     algorithm, _, rest = stored.partition("$")
-    if algorithm == "scrypt":
-        return _parse_scrypt(rest)
     if algorithm not in _DIGESTS:
         raise ValueError(f"not a password hash in a supported format ({' or '.join(_DIGESTS)})")
     digest, raw = _DIGESTS[algorithm], _decode_base64(rest)
@@ -43,45 +37,6 @@ def parse_hash(stored: str) -> PasswordVerifier:
         )
     salt, expected = raw[:SALT_BYTES], raw[SALT_BYTES:]
     return lambda password: hmac.compare_digest(digest(salt + password).digest(), expected)
-
-
-def _parse_scrypt(text: str) -> PasswordVerifier:
-    parts = text.split("$")
-    if len(parts) != 5:
-        raise ValueError("not a password hash of the form scrypt$n$r$p$salt$key")
-    try:
-        cost, block_size, parallelism = (int(part) for part in parts[:3])
-    except ValueError as error:
-        raise ValueError(f"malformed password hash: {error}") from error
-    salt, key = map(_decode_base64, parts[3:])
-    if not (1 < cost <= _MAX_COST and cost & (cost - 1) == 0):
-        raise ValueError(
-            f"invalid scrypt password hash: the cost {cost} must be a power of two up to {_MAX_COST}"
-        )
-    if not (1 <= block_size <= 32 and 1 <= parallelism <= 16):
-        raise ValueError(
-            f"invalid scrypt password hash: block size {block_size} (allowed: 1 to 32) or parallelism "
-            f"{parallelism} (allowed: 1 to 16) is out of range"
-        )
-    if 128 * cost * block_size > _MAX_MEMORY_BYTES:
-        raise ValueError(
-            f"verifying this scrypt password hash would need {128 * cost * block_size} bytes of memory; "
-            f"the limit is {_MAX_MEMORY_BYTES}"
-        )
-    if not key:
-        raise ValueError(
-            "invalid scrypt password hash: its last field (the derived key) is empty, so no password can "
-            "be verified"
-        )
-    memory = 128 * block_size * (cost + parallelism + 2)
-
-    def verify(password: bytes) -> bool:
-        derived = hashlib.scrypt(
-            password, salt=salt, n=cost, r=block_size, p=parallelism, maxmem=memory, dklen=len(key)
-        )
-        return hmac.compare_digest(derived, key)
-
-    return verify
 
 
 def _decode_base64(text: str) -> bytes:
@@ -109,11 +64,6 @@ def has_wrong_length(stored: str) -> bool:
     algorithm, _, rest = stored.partition("$")
     digest = _DIGESTS.get(algorithm)
     return digest is not None and len(_decode_base64(rest)) != SALT_BYTES + digest().digest_size
-
-
-def is_fast_hash(stored: str) -> bool:
-    """Return whether ``stored`` can be verified on an event loop thread."""
-    return stored.partition("$")[0] in _DIGESTS
 
 
 def hash_password(password: str, salt: bytes, algorithm: str = ALGORITHM) -> str:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from brokers.engine.core.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.engine.core.messages.table_values import arguments_from_json, fields_to_json, to_compact_json
 from brokers.engine.core.metadata.events import (
     DefinitionsChanged,
     Event,
-    FormatRaised,
     NodeChanged,
     NodeRemoved,
     PoliciesChanged,
@@ -30,9 +30,8 @@ from brokers.engine.core.metadata.events import (
 )
 from brokers.engine.core.metadata.policies import Policy
 from brokers.engine.core.metadata.sessions import Sessions
-from brokers.engine.core.metadata.state import FIRST_FORMAT, MetadataState
+from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import (
-    DEFAULT_VHOST,
     Binding,
     Exchange,
     NodeInfo,
@@ -44,13 +43,11 @@ from brokers.engine.core.metadata.topology import (
 )
 from brokers.engine.core.metadata.vhost import VHost
 
-FORMAT = 1
-
 
 def dump(state: MetadataState) -> bytes:
     """Serialize the state."""
     value = {
-        "format": FORMAT,
+        "format": state.format,
         "cluster": state.cluster,
         "next_group": state.next_group,
         "next_node": state.next_node,
@@ -71,20 +68,11 @@ def dump(state: MetadataState) -> bytes:
         "automatic_balance": state.automatic_balance,
         "sessions": state.sessions.to_json(),
         "closed_connections": list(state.closed_connections),
+        "user_limits": state.user_limits,
+        "default_vhost": state.default_vhost,
+        "global_parameters": state.global_parameters,
+        "relocated_groups": sorted(state.relocated_groups),
     }
-    # Omit fields that have their default value, so that snapshots stay identical to those of older releases.
-    if state.format != FIRST_FORMAT:
-        value["cluster_format"] = state.format
-    if state.user_limits:
-        value["user_limits"] = state.user_limits
-    if state.default_vhost != DEFAULT_VHOST:
-        value["default_vhost"] = state.default_vhost
-    if state.global_parameters:
-        value["global_parameters"] = state.global_parameters
-    if protected := [vhost.name for vhost in state.vhosts.values() if vhost.is_protected]:
-        value["protected_vhosts"] = protected
-    if state.relocated_groups:
-        value["moved"] = sorted(state.relocated_groups)
     return to_compact_json(value).encode("ascii")
 
 
@@ -99,7 +87,8 @@ def _dump_vhost(vhost: VHost) -> dict[str, object]:
         "tags": list(vhost.tags),
         "limits": vhost.limits,
         "tracing": vhost.tracing,
-        **({"default_queue_type": vhost.default_queue_type} if vhost.default_queue_type else {}),
+        "default_queue_type": vhost.default_queue_type,
+        "is_protected": vhost.is_protected,
         "policies": [_field_values(policy) for policy in vhost.policies.values()],
         "operator_policies": [_field_values(policy) for policy in vhost.operator_policies.values()],
         "exchanges": [_field_values(exchange)[1:] for exchange in vhost.exchanges.values()],
@@ -118,13 +107,14 @@ def _load_policies(value: list[list[Any]]) -> dict[str, Policy]:
 
 
 def load(data: bytes) -> MetadataState:
-    """Deserialize a state. Raise ``ValueError`` if ``data`` is invalid or has a newer format."""
+    """Deserialize a state. Raise ``ValueError`` if ``data`` is invalid or has another format."""
     value = json.loads(data)
     if not isinstance(value, dict) or "format" not in value:
         raise ValueError("cannot load the cluster metadata: the data is not a snapshot of the metadata")
-    if value["format"] != FORMAT:
+    if value["format"] not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
         raise ValueError(
-            f"metadata snapshot has format {value['format']}; this release supports format {FORMAT}"
+            f"metadata snapshot has format {value['format']}; this release supports formats "
+            f"{OLDEST_FORMAT} to {NEWEST_FORMAT}"
         )
     try:
         return _load(value)
@@ -135,38 +125,37 @@ def load(data: bytes) -> MetadataState:
 def _load(value: dict[str, Any]) -> MetadataState:
     state = MetadataState()
     state.cluster = value["cluster"]
-    state.format = value.get("cluster_format", FIRST_FORMAT)
+    state.format = value["format"]
     state.next_group = value["next_group"]
     state.next_node = value["next_node"]
     for item in value["vhosts"]:
         _load_vhost(state, item)
     state.users = {name: User(name, hash_, tuple(tags)) for name, hash_, tags in value["users"]}
-    state.user_limits = {user: dict(limits) for user, limits in value.get("user_limits", {}).items()}
+    state.user_limits = {user: dict(limits) for user, limits in value["user_limits"].items()}
     for user, vhost, configure, write, read in value["permissions"]:
         state.permissions.setdefault(user, {})[vhost] = Permission(configure, write, read)
-    for user, vhost, exchange, write, read in value.get("topic_permissions", ()):
+    for user, vhost, exchange, write, read in value["topic_permissions"]:
         user_permissions = state.topic_permissions.setdefault(user, {})
         user_permissions.setdefault(vhost, {})[exchange] = TopicPermission(write, read)
-    state.default_vhost = value.get("default_vhost", DEFAULT_VHOST)
-    state.global_parameters = value.get("global_parameters", {})
-    for name in value.get("protected_vhosts", ()):
-        state.vhosts[name].is_protected = True
+    state.default_vhost = value["default_vhost"]
+    state.global_parameters = value["global_parameters"]
     state.nodes = {node[0]: NodeInfo(*node) for node in value["nodes"]}
-    state.automatic_balance = value.get("automatic_balance", True)
+    state.automatic_balance = value["automatic_balance"]
     state.sessions = Sessions.from_json(value["sessions"])
     state.closed_connections = dict.fromkeys(value["closed_connections"])
-    state.relocated_groups = set(value.get("moved", ()))
+    state.relocated_groups = set(value["relocated_groups"])
     return state
 
 
 def _load_vhost(state: MetadataState, value: dict[str, Any]) -> None:
     vhost = VHost(value["name"], value["description"], value["tags"])
     state.vhosts[vhost.name] = vhost
-    vhost.limits = dict(value.get("limits", {}))
-    vhost.default_queue_type = value.get("default_queue_type", "")
-    vhost.tracing = value.get("tracing", False)
-    vhost.policies = _load_policies(value.get("policies", []))
-    vhost.operator_policies = _load_policies(value.get("operator_policies", []))
+    vhost.limits = dict(value["limits"])
+    vhost.default_queue_type = value["default_queue_type"]
+    vhost.is_protected = value["is_protected"]
+    vhost.tracing = value["tracing"]
+    vhost.policies = _load_policies(value["policies"])
+    vhost.operator_policies = _load_policies(value["operator_policies"])
     vhost_name = vhost.name
     for *row, arguments in value["exchanges"]:
         vhost.add_exchange(Exchange(*[vhost_name, *row, arguments_from_json(arguments)]))
@@ -197,8 +186,6 @@ def diff_states(before: MetadataState, after: MetadataState) -> list[Event]:
     ]
     events += [NodeRemoved(node) for id_, node in before.nodes.items() if id_ not in after.nodes]
     events += [NodeChanged(node) for id_, node in after.nodes.items() if before.nodes.get(id_) != node]
-    if after.format > before.format:
-        events.append(FormatRaised())
     return events if events or dump(before) == dump(after) else [DefinitionsChanged()]
 
 

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from brokers.engine.core.amqp import errors
+from brokers.engine.core.cluster_format import OLDEST_FORMAT
 from brokers.engine.core.metadata.events import Event, QueueChanged, QueueCreated, QueueDeleted, Reason
 from brokers.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.engine.core.metadata.placement import FaultDomain
@@ -31,26 +32,6 @@ from brokers.engine.core.queue.deduplication import DeduplicationRule
 MAX_CLOSED_CONNECTIONS = 1024
 """Closed connections are tracked so that a retried declaration cannot create an exclusive queue for one."""
 
-FIRST_FORMAT = 4
-"""The first version of the cluster's data and protocol format that supports upgrades (see ``raise_format``)."""
-ZONES_FORMAT = 6
-"""The first cluster format version in which replica placement uses zones.
-
-Older nodes would place the same queue differently.
-"""
-USER_LIMITS_FORMAT = 8
-"""The first cluster format version in which users can have limits. Older nodes can neither apply nor store them."""
-RABBITMQ_4_FORMAT = 9
-"""The first cluster format version with the replicated state and rules that match RabbitMQ 4.2.
-
-Older nodes can neither apply nor store them.
-"""
-TRAFFIC_CONTROL_FORMAT = 10
-"""The first cluster format version in which queues can be paused, rate-limited and ordered by message group.
-
-Older nodes can neither apply these log entries nor honor the settings when they lead a queue.
-"""
-
 QueueKey = tuple[str, str]
 """The identity of a queue: (vhost, name)."""
 
@@ -60,7 +41,7 @@ class MetadataState:
 
     def __init__(self) -> None:
         self.cluster = ""
-        self.format = FIRST_FORMAT
+        self.format = OLDEST_FORMAT
         """The format version of peer messages, logs and snapshots. All nodes support it."""
         self.next_group = 1
         self.next_node = 1
@@ -97,11 +78,7 @@ class MetadataState:
     @property
     def domains(self) -> dict[int, FaultDomain]:
         """The fault domain of each node."""
-        uses_zones = self.format >= ZONES_FORMAT
-        return {
-            node.id: FaultDomain(node.zone if uses_zones and node.zone else node.machine, node.machine)
-            for node in self.nodes.values()
-        }
+        return {node.id: FaultDomain(node.zone or node.machine, node.machine) for node in self.nodes.values()}
 
     def cluster_name(self, configured_name: str) -> str:
         """Return the name that an operator has set, or else ``configured_name``."""

@@ -1,7 +1,7 @@
 """Supported queue and consumer arguments, with a validator for each.
 
-Values are validated on input from a client, policy or import, and again when they take effect. A value that
-an older release accepted but this one rejects is treated as unset.
+Values are validated on input from a client, policy or import, and again when they take effect. A stored value
+that is invalid is treated as unset.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ GATE_ARGUMENTS: Mapping[str, Validator] = {
     "x-breaker-backoff": _breaker_backoff,
     "x-breaker-probes": _from_one_to(100),
 }
-"""The arguments of the dispatch gate (see ``gate``). They need ``TRAFFIC_CONTROL_FORMAT``."""
+"""The arguments of the dispatch gate (see ``gate``)."""
 STREAM_ARGUMENTS: Mapping[str, Validator] = {
     "x-max-age": _max_age,
     "x-stream-max-segment-size-bytes": _at_most(MAX_SEGMENT_BYTES, "value_too_large"),
@@ -202,7 +202,7 @@ DELAYED_RETRY_ARGUMENTS: Mapping[str, Validator] = {
 }
 """RabbitMQ 4.3's arguments for delaying the redelivery of requeued messages."""
 TRAFFIC_CONTROL_ARGUMENTS: Mapping[str, Validator] = {**GATE_ARGUMENTS, GROUP_HEADER: _header_name}
-"""The arguments that need ``TRAFFIC_CONTROL_FORMAT``. RabbitMQ has none of them."""
+"""The arguments of the dispatch gate and of message groups. RabbitMQ has none of them."""
 QUEUE_ARGUMENTS: Mapping[str, Validator] = {
     QUEUE_TYPE: _queue_type,
     "x-expires": _at_most(MAX_TTL_MS, "value_too_large", _positive),

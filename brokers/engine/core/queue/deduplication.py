@@ -19,7 +19,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.properties import HEADERS, decode_properties, decode_selected_headers
+from brokers.engine.core.amqp.properties import HEADERS, decode_selected_headers
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.amqp.table import Table
 from brokers.engine.core.messages.table_values import Arguments, type_name
@@ -35,15 +35,8 @@ A message header can override the lifetime.
 """
 CACHE_PERSISTENCE: Final = "x-cache-persistence"
 """Ignored: keys are always replicated with their queue."""
-LEGACY_WINDOW_HEADER: Final = "x-deduplication-window"
-"""A header that exchanges added before keys were stored in log entries."""
-DEDUPLICATION_HEADERS: Final = frozenset({DEDUPLICATION_HEADER, LEGACY_WINDOW_HEADER})
+DEDUPLICATION_HEADERS: Final = frozenset({DEDUPLICATION_HEADER})
 """Headers to remove when a message is deliberately republished, so that it is not dropped as a duplicate."""
-LEGACY_WINDOW_FLAG: Final = 0x0001
-"""The property flag of batches that contain ``LEGACY_WINDOW_HEADER``.
-
-It uses the continuation bit, which no property occupies.
-"""
 
 DEFAULT_WINDOW_KEYS = 100_000
 """The number of deduplication keys to remember if ``x-cache-size`` is not set."""
@@ -113,11 +106,6 @@ def exchange_scope(exchange: str) -> int:
     return int.from_bytes(raw, "big") | 2  # never equals IN_QUEUE or OWN_WINDOW
 
 
-def legacy_rule(arguments: Arguments) -> DeduplicationRule | None:
-    """Return the deduplication rule for log entries of older releases, which do not store their keys."""
-    return _window_rule(OWN_WINDOW, arguments) if arguments.get(DEDUPLICATION) is True else None
-
-
 def _window_rule(scope: int, arguments: Arguments) -> DeduplicationRule:
     size, ttl = parse_positive_int(arguments.get(CACHE_SIZE)), parse_positive_int(arguments.get(CACHE_TTL))
     return DeduplicationRule(
@@ -181,32 +169,6 @@ def _digest(headers: Table) -> bytes | None:
 
 def _text_digest(text: str) -> bytes:
     return blake2b(text.encode("utf-8", "surrogateescape"), digest_size=16).digest()
-
-
-def extract_legacy_keys(
-    messages: EntryMessages, accepted: int, queue: DeduplicationRule | None
-) -> Iterator[DeduplicationKey]:
-    """Like ``extract_keys``, but for a legacy entry that does not store its keys.
-
-    ``queue`` is the rule that the queue was declared with, and exchange windows come from a header. A client
-    may have forged that header, so a malformed value is ignored.
-    """
-    if not messages.flags & HEADERS or (queue is None and not messages.flags & LEGACY_WINDOW_FLAG):
-        return
-    for batch_index, (route, header) in enumerate(messages.routes_and_headers(accepted)):
-        headers = decode_properties(header).headers or {}
-        value = headers.get(DEDUPLICATION_HEADER)
-        if value is None or isinstance(value, dict | list):
-            continue
-        digest = _text_digest(
-            value.decode("utf-8", "surrogateescape") if isinstance(value, bytes) else f"{value}"
-        )
-        window_match = re.fullmatch("([0-9]{1,19}),([0-9]{1,19})", f"{headers.get(LEGACY_WINDOW_HEADER)}")
-        if window_match is not None and int(window_match[1]):
-            size, ttl = min(int(window_match[1]), MAX_WINDOW_KEYS), min(int(window_match[2]), NEVER_EXPIRES)
-            yield DeduplicationKey(batch_index, digest, exchange_scope(split_route(route)[0]), size, ttl)
-        if queue is not None:
-            yield DeduplicationKey(batch_index, digest, *queue)
 
 
 class DeduplicationCache:
@@ -307,31 +269,19 @@ class DeduplicationCache:
     def load(cls, values: list[int]) -> DeduplicationCache:
         """Deserialize the output of ``to_ints``."""
         cache = cls()
-        if not values:
-            return cache
         offset = 1 + 3 * values[0]
         cache._in_queue.update(_unpack_keys(values[1:offset]))
         cache._positions = {digest: position for position, digest in cache._in_queue.items()}
         while offset < len(values):
             scope, end = values[offset], offset + 2 + 3 * values[offset + 1]
-            cache.load_window(
-                scope, ((digest, expires_at) for expires_at, digest in _unpack_keys(values[offset + 2 : end]))
-            )
+            keys = _unpack_keys(values[offset + 2 : end])
+            window = cache._windows[scope] = OrderedDict((digest, expires_at) for expires_at, digest in keys)
+            cache._window_key_count += len(window)
             offset = end
         return cache
-
-    def load_window(self, scope: int, keys: Iterable[tuple[bytes, int]]) -> None:
-        """Load the recent deduplication keys of ``scope`` from (digest, expiry time in ms) pairs, oldest first."""
-        window = self._windows[scope] = OrderedDict(keys)
-        self._window_key_count += len(window)
 
 
 def _unpack_keys(values: list[int]) -> Iterator[tuple[int, bytes]]:
     count = len(values) // 3
     digests = array("Q", values[count:]).tobytes()
     return ((value, digests[16 * offset : 16 * offset + 16]) for offset, value in enumerate(values[:count]))
-
-
-def convert_legacy_keys(items: Iterable[tuple[str, int]], ttl: int) -> Iterator[tuple[bytes, int]]:
-    """Convert the (key text, first seen) pairs of a snapshot before version 4 for ``load_window``."""
-    return ((_text_digest(text), stamp + ttl if ttl else NEVER_EXPIRES) for text, stamp in items)

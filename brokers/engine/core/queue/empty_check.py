@@ -6,10 +6,7 @@ from enum import IntEnum
 
 
 class EmptyCheck(IntEnum):
-    """Which messages prevent the deletion of a queue.
-
-    The values are sent between nodes. A node of the previous version reads any nonzero value as ``ALL``.
-    """
+    """Which messages prevent the deletion of a queue. The values are sent between nodes."""
 
     NONE = 0
     """The queue is deleted with its messages."""

@@ -62,7 +62,7 @@ def export_pause(record: GateRecord, arguments: Arguments) -> dict[str, Any] | N
 
 
 def encode_gate(record: GateRecord) -> bytes:
-    """Encode the log entry that replaces the record. It needs ``TRAFFIC_CONTROL_FORMAT``."""
+    """Encode the log entry that replaces the record."""
     return bytes((GATE,)) + to_compact_json(record._asdict()).encode("ascii")
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from brokers.engine.core.amqp.properties import property_offset
@@ -152,15 +152,4 @@ class Priorities:
             bytearray(array("Q", ints[offset + 1 : offset + width]).tobytes())
             for offset in range(0, len(ints), width)
         ]
-        return priorities
-
-    @classmethod
-    def from_runs(cls, runs: Sequence[Sequence[int]], settled: Iterable[Run]) -> Priorities:
-        """Load from a snapshot of version 3 or earlier, which stores position ranges per priority."""
-        priorities = cls(len(runs) - 1)
-        for priority, bounds in enumerate(runs):
-            for first, end in zip(bounds[0::2], bounds[1::2], strict=True):
-                priorities.publish(first, bytes((priority,)) * (end - first))
-        for first, end in settled:
-            priorities.settle(first, end)
         return priorities

@@ -144,9 +144,6 @@ def continue_at(state: QueueState, position: int) -> None:
     """Make the new, empty ``state`` start at ``position``, so that a late ack cannot settle a salvaged message."""
     state.next_position = state.kept = position
     state.settled = IntervalSet(position)
-    state.legacy_key_rule = (
-        None  # It would drop salvaged messages that share a key, although both were accepted.
-    )
 
 
 def republish(pieces: Iterable[Piece], read: Callable[[int], EntryMessages]) -> Iterator[bytes]:

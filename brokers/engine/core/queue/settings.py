@@ -8,7 +8,7 @@ stricter one applies. For other settings, the argument takes precedence
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 
@@ -139,14 +139,6 @@ class QueueSettings:
         """Return the delay in milliseconds before retry ``attempt`` (1-based). The last delay repeats."""
         return self.retry_backoff[min(attempt, len(self.retry_backoff)) - 1]
 
-    def for_older_replicas(self) -> QueueSettings:
-        """Return the settings without the features whose log entries need ``RABBITMQ_4_FORMAT``."""
-        return replace(self, delayed_retry=None, has_priority_tiers=False)
-
-    def without_traffic_control(self) -> QueueSettings:
-        """Return the settings without the features that need ``TRAFFIC_CONTROL_FORMAT``."""
-        return replace(self, gate=NO_GATE_RULES, group_header=None)
-
 
 DEFAULT_SETTINGS = QueueSettings()
 
@@ -168,7 +160,7 @@ def resolve_settings(
 ) -> QueueSettings:
     """Compute the settings of a queue from its type, arguments and policy definition.
 
-    An invalid value, which only an older release can have accepted, is treated as unset.
+    An invalid value is treated as unset, so that no stored value can stop a replica.
     """
     return _read_settings(arguments, type_, policy or {}) if arguments or policy else _default_settings(type_)
 

@@ -10,27 +10,12 @@ from __future__ import annotations
 import json
 from array import array
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from brokers.engine.core.messages.table_values import Arguments, to_compact_json
 from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.deduplication import (
-    LEGACY_WINDOW_FLAG,
-    OWN_WINDOW,
-    DeduplicationCache,
-    DeduplicationRule,
-    convert_legacy_keys,
-    exchange_scope,
-    extract_legacy_keys,
-    legacy_rule,
-)
-from brokers.engine.core.queue.entries import (
-    HIGH_PRIORITY_FLAG,
-    DeduplicationKey,
-    RetryDelay,
-    Run,
-    SettleOutcome,
-)
+from brokers.engine.core.queue.deduplication import DeduplicationCache
+from brokers.engine.core.queue.entries import HIGH_PRIORITY_FLAG, RetryDelay, Run, SettleOutcome
 from brokers.engine.core.queue.gate_record import OPEN_GATE, GateRecord, decode_gate
 from brokers.engine.core.queue.group_index import GroupIndex
 from brokers.engine.core.queue.intervals import IntervalSet
@@ -41,10 +26,7 @@ from brokers.engine.core.queue.relocations import MovedMessages
 from brokers.engine.core.queue.retention import LogSize, Marks
 
 VERSION = 4
-"""The snapshot format version.
-
-Version 2 added journals, 3 added moved messages, and 4 changed the encoding of keys and priorities.
-"""
+"""The snapshot format version. Archives contain snapshots, so this version must stay readable."""
 MAX_ORIGINS = 256
 """Maximum number of publishing node processes (origins) tracked to detect resent batches.
 
@@ -201,8 +183,6 @@ class QueueState:
         """The messages' priorities. None without ``x-max-priority``, until a high-priority message arrives."""
         self.keys = DeduplicationCache()
         """The deduplication keys."""
-        self.legacy_key_rule: DeduplicationRule | None = None
-        """The deduplication rule for log entries of older releases, which do not store their keys."""
         self.groups: GroupIndex | None = None
         """The message group of each message, if the queue has a group header. Not replicated."""
 
@@ -213,7 +193,6 @@ class QueueState:
         max_priority = arguments.get("x-max-priority")
         if isinstance(max_priority, int) and max_priority > 0:
             state.priorities = Priorities(min(max_priority, MAX_PRIORITY))
-        state.legacy_key_rule = legacy_rule(arguments)
         return state
 
     def group_by(self, header: str | None) -> None:
@@ -299,13 +278,12 @@ class QueueState:
             self._record_priorities(payload, flags, base, accepted)
         if accepted and self.groups is not None and self.groups.end == base:
             self.groups.append(self.groups.read_keys(entries.EntryMessages(payload), 0, accepted))
-        has_legacy_keys = self.legacy_key_rule is not None or flags & LEGACY_WINDOW_FLAG
-        if accepted and (has_legacy_keys or payload[0] == entries.KEYED):
+        if accepted and payload[0] == entries.KEYED:
             self._record_keys(payload, base, accepted)
         return Enqueued(origin, serial, base, accepted, size - accepted)
 
     def _record_priorities(self, payload: bytes, flags: int, base: int, accepted: int) -> None:
-        # The entry, not the queue's type, enables the two tiers, so that replicas of any age agree on the first
+        # The entry, not the queue's type, enables the two tiers, so that all replicas agree on the first
         # message that has one.
         if self.priorities is None:
             self.priorities = Priorities(1, is_two_tier=True)
@@ -315,18 +293,8 @@ class QueueState:
     def _record_keys(self, payload: bytes, base: int, accepted: int) -> None:
         """Record the batch's deduplication keys, and drop its duplicates."""
         messages = entries.EntryMessages(payload)
-        if payload[0] == entries.KEYED:
-            self._drop_duplicates(entries.decode_keys(payload), messages, base, accepted)
-        else:
-            self._drop_duplicates(
-                extract_legacy_keys(messages, accepted, self.legacy_key_rule), messages, base, accepted
-            )
-
-    def _drop_duplicates(
-        self, keys: Iterable[DeduplicationKey], messages: entries.EntryMessages, base: int, accepted: int
-    ) -> None:
         dropped = -1
-        for key in keys:
+        for key in entries.decode_keys(payload):
             batch_index = key.batch_index
             if dropped < batch_index < accepted and self.keys.check_duplicate(
                 key, base + batch_index, messages.stamp
@@ -488,7 +456,6 @@ class QueueState:
             "logged": self.log.total,
             "moved": self.moved.end,
             "priorities": None if self.priorities is None else self.priorities.max_priority,
-            "old_rule": self.legacy_key_rule,
         }
         if self.priorities is not None and self.priorities.is_two_tier:
             head["two_tier"] = True
@@ -520,9 +487,9 @@ class QueueState:
             return cls()
         size = int.from_bytes(data[:4], "big")
         head = json.loads(data[4 : 4 + size])
-        if head["version"] not in range(1, VERSION + 1):
+        if head["version"] != VERSION:
             raise ValueError(
-                f"queue snapshot has version {head['version']}; this release supports versions 1 to {VERSION}"
+                f"queue snapshot has version {head['version']}; this release supports version {VERSION}"
             )
         columns = []
         offset = 4 + size
@@ -530,8 +497,9 @@ class QueueState:
             column = array("Q", data[offset : offset + 8 * length])
             columns.append(column.tolist())
             offset += 8 * length
-        settled_bounds, index_ints, counts, dying, retries, marks, *newer_columns = columns
-        journals, moved, keys, priorities, log = [*newer_columns, [], [], [], [], []][:5]
+        settled_bounds, index_ints, counts, dying, retries, marks, journals, moved, keys, priorities, log = (
+            columns
+        )
         state = cls()
         for name in (
             "applied",
@@ -543,50 +511,32 @@ class QueueState:
             "published",
             "settled_total",
             "flags",
+            "kept",
+            "checksum",
+            "closed",
         ):
             setattr(state, name, head[name])
         state.settled = IntervalSet(
             head["floor"], zip(settled_bounds[0::2], settled_bounds[1::2], strict=True)
         )
         state.index = PositionIndex(index_ints)
-        state.kept = head["kept"]
-        state.checksum = head.get("checksum", 0)
-        state.closed = head.get("closed", "")
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])
         state.marks = Marks.load(marks, head["marked"])
-        state.log = LogSize.load(head.get("logged", head["marked"]), log)
+        state.log = LogSize.load(head["logged"], log)
         state.journals = JournalIndex.load(journals)
-        state.moved = MovedMessages.load(head.get("moved", 0), moved)
+        state.moved = MovedMessages.load(head["moved"], moved)
         state.counts = dict(zip(counts[0::2], counts[1::2], strict=True))
         state.origins = dict(head["origins"])
-        if head.get("priorities") is not None:
+        if head["priorities"] is not None:
             state.priorities = Priorities.load(head["priorities"], priorities, is_two_tier="two_tier" in head)
-        elif head.get("lanes") is not None:
-            state.priorities = Priorities.from_runs(head["lanes"], state.settled.runs())
         state.keys = DeduplicationCache.load(keys)
-        if head["version"] < 4:
-            _load_legacy_keys(state, head["seen"], head["through"])
-        elif head["old_rule"] is not None:
-            state.legacy_key_rule = DeduplicationRule(*head["old_rule"])
         state.accepted_counts = {origin: dict(by_serial) for origin, by_serial in head["refusals"]}
         for position, outcome, stamp in zip(dying[0::3], dying[1::3], dying[2::3], strict=True):
             state.dying[position] = Death(SettleOutcome(outcome), stamp)
         for position, attempts, due in zip(retries[0::3], retries[1::3], retries[2::3], strict=True):
             state.retries[position] = Retry(attempts, due)
         return state
-
-
-def _load_legacy_keys(
-    state: QueueState, queue_window: list[Any] | None, exchange_windows: list[list[Any]]
-) -> None:
-    """Load the deduplication keys of a snapshot from before version 4."""
-    if queue_window is not None:
-        size, ttl, items = queue_window
-        state.legacy_key_rule = DeduplicationRule(OWN_WINDOW, size, ttl or 0)
-        state.keys.load_window(OWN_WINDOW, convert_legacy_keys(items, ttl or 0))
-    for name, _, ttl, items in exchange_windows:
-        state.keys.load_window(exchange_scope(name), convert_legacy_keys(items, ttl or 0))
 
 
 Applied = (

@@ -576,8 +576,7 @@ class Group:
 
     def _send_commit_notice(self, progress: Progress) -> None:
         """Announce the commit index without asking for a response. The next heartbeat makes up for a loss."""
-        context, digest = self.context, progress.peer.led_by_us.digest
-        context.send(progress.node, CommitNotice(self.id, self.term, self.commit_index, context.boot, digest))
+        self.context.send(progress.node, CommitNotice(self.id, self.term, self.commit_index))
         progress.sent_commit_index = self.commit_index
 
     def _add_follower(self, node: int) -> None:

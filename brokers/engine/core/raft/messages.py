@@ -135,24 +135,15 @@ class SnapshotResponse(NamedTuple):
 
 
 class CommitNotice(NamedTuple):
-    """Announces the leader's commit index. It has no response.
-
-    It is encoded as a ``Heartbeat`` with ``seq`` 0, which earlier releases understand. Only they use ``boot`` and
-    ``digest``.
-    """
+    """Announces the leader's commit index. It has no response."""
 
     group: int
     term: int
     commit: int
-    boot: int
-    digest: int
 
 
 SHORT_TIMEOUT_FLAG = 1 << 63
-"""Set in ``Heartbeat.seq`` if the receiver may apply ``Settings.short_timeout`` to the sender.
-
-Earlier releases only echo the number and never set the flag, so they keep the full timeout in both directions.
-"""
+"""Set in ``Heartbeat.seq`` if the receiver may apply ``Settings.short_timeout`` to the sender."""
 
 
 class Heartbeat(NamedTuple):
@@ -222,6 +213,7 @@ _FIXED_LAYOUTS: dict[type, tuple[int, struct.Struct]] = {
     SnapshotResponse: (10, struct.Struct(">BQQQQQ")),
     HeartbeatResponse: (12, struct.Struct(">BQQQ")),
     ClaimsRequest: (13, struct.Struct(">BQ")),
+    CommitNotice: (15, struct.Struct(">BQQQ")),
 }
 _APPEND = struct.Struct(">BQQQQQQI")
 _INSTALL = struct.Struct(">BQQQQQQIH")
@@ -245,8 +237,6 @@ def encode(message: Message) -> list[bytes]:
     if isinstance(message, Heartbeat):
         head = _HEARTBEAT.pack(11, message.boot, message.seq, message.digest, len(message.commits))
         return [head + _encode_claims(message.commits)]
-    if isinstance(message, CommitNotice):
-        return encode(Heartbeat(message.boot, 0, message.digest, [message[:3]]))
     if isinstance(message, Claims):
         return [_CLAIMS.pack(14, message.boot, len(message.claims)) + _encode_claims(message.claims)]
     if isinstance(message, InstallSnapshot):
@@ -382,10 +372,7 @@ def _decode_claim_list(name: str, count: int, view: memoryview, start: int) -> l
 
 def _decode_heartbeat(view: memoryview) -> Message:
     _, boot, seq, digest, count = _unpack_header("Heartbeat", _HEARTBEAT, view)
-    commits = _decode_claim_list("Heartbeat", count, view, _HEARTBEAT.size)
-    if seq == 0 and count == 1:
-        return CommitNotice(*commits[0], boot, digest)
-    return Heartbeat(boot, seq, digest, commits)
+    return Heartbeat(boot, seq, digest, _decode_claim_list("Heartbeat", count, view, _HEARTBEAT.size))
 
 
 def _decode_claims(view: memoryview) -> Message:

@@ -146,7 +146,6 @@ class QueueLink:
         mark: Schedules a ``flush`` at the end of the event loop iteration.
         congested: Returns whether a consumer's socket buffer is full.
         identify: Returns a consumer's encoded ``ConsumerIdentity``.
-        supports_prepare: Returns False for a node whose version predates ``Prepare``.
         admit: Called before each delivery. It may close the consumer's channel, or return False to make the
             link hold its deliveries until ``resume_deliveries``.
         schedule_acks: Schedules a call of ``release_acks`` within a few milliseconds (see ``delays_acks``).
@@ -163,7 +162,6 @@ class QueueLink:
         mark: Callable[[QueueLink], None],
         congested: Callable[[Consumer], bool],
         identify: Callable[[Consumer], bytes] = lambda consumer: b"",
-        supports_prepare: Callable[[int], bool] = lambda node: True,
         admit: Callable[[Consumer], bool] = lambda consumer: True,
         schedule_acks: Callable[[QueueLink], None] = lambda link: link.release_acks(),
     ) -> None:
@@ -200,7 +198,6 @@ class QueueLink:
         self._schedule_flush = mark
         self._is_consumer_congested = congested
         self._identify = identify
-        self._supports_prepare = supports_prepare
         self._admit = admit
         self._schedule_acks = schedule_acks
         self._needs_exact_credit = False
@@ -515,7 +512,7 @@ class QueueLink:
         request = self._requests.pop(number, None)
         if request is None:
             return False
-        if request.changes_state and self.leader is not None and self._supports_prepare(self.leader):
+        if request.changes_state and self.leader is not None:
             self._send(self.leader, m.Withdraw(self.group, number))
         return request.was_sent
 
@@ -527,12 +524,10 @@ class QueueLink:
         return message.request
 
     def _send_request(self, request: _PendingRequest) -> None:
-        if request.changes_state and self.leader is not None:
-            if self._supports_prepare(self.leader):
-                self._send_to_leader(m.Prepare(self.group, request.message.request, request.end))
-                return
-            request.was_sent = True
-        self._send_to_leader(request.message)
+        if request.changes_state:
+            self._send_to_leader(m.Prepare(self.group, request.message.request, request.end))
+        else:
+            self._send_to_leader(request.message)
 
     def _on_prepared(self, node: int, message: m.Prepared) -> None:
         request = self._requests.get(message.request)

@@ -270,7 +270,7 @@ class Prepare(NamedTuple):
 class Prepared(NamedTuple):
     """Queue leader to client's node: send the announced purge or deletion now.
 
-    Sent again if a ``Close`` arrives too late.
+    Also sent if the request arrives unannounced, or if a ``Close`` arrives too late.
     """
 
     group: int

@@ -96,22 +96,23 @@ class QueueCommands:
             elif isinstance(command, m.Prepare):
                 self._serve_prepare(node, command, now)
             else:
-                self._serve_query(node, command)
+                self._serve_query(node, command, now)
 
     def _serve_prepare(self, node: int, message: m.Prepare, now: int) -> None:
         end = min(message.end, self._state.next_position)
         self._prepared[node, message.request] = end, now
         self._outbox.messages.append((node, m.Prepared(self._group, message.request, end)))
 
-    def _serve_query(self, node: int, message: m.Query) -> None:
+    def _serve_query(self, node: int, message: m.Query, now: int) -> None:
         if not message.purge:
             response = m.QueryResponse(
                 self._group, message.request, self._dispatcher.ready, self._attachments.consumer_count
             )
             self._outbox.messages.append((node, response))
-            return
-        end, _ = self._prepared.pop((node, message.request), (self._state.next_position, 0))
-        self.purges.append((node, message.request, end, 0))
+        elif (prepared := self._prepared.pop((node, message.request), None)) is None:
+            self._serve_prepare(node, m.Prepare(self._group, message.request), now)
+        else:
+            self.purges.append((node, message.request, prepared[0], 0))
 
     def process_purges(self) -> bool:
         """Continue the purges in progress. Return whether work remains for another event loop iteration."""
@@ -139,9 +140,8 @@ class QueueCommands:
         return False
 
     def _serve_close(self, node: int, message: m.Close, now: int, deadline: int) -> None:
-        # Nodes of an older version send no ``Prepare``.
-        _, prepared_at = self._prepared.get((node, message.request), (0, now))
-        if now - prepared_at > PREPARE_TTL_MS:
+        prepared = self._prepared.get((node, message.request))
+        if prepared is None or now - prepared[1] > PREPARE_TTL_MS:
             self._serve_prepare(node, m.Prepare(self._group, message.request), now)
             return
         ready = self._dispatcher.ready

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from brokers.engine.config import ClusterConfig, NodeConfig
@@ -60,7 +60,7 @@ def join_response(
         # Without a next ID, a founder starts as a voter: see ``initial_metadata_membership``.
         "next_id": 0 if new_node.id in config.founders else new_node.id + 1,
         "host": new_node.host,
-        "nodes": [node.as_json() for node in (others | {new_node.name: new_node}).values()],
+        "nodes": [asdict(node) for node in (others | {new_node.name: new_node}).values()],
         "secret": secret.hex(),
         "files": dict(files),
     }

@@ -123,17 +123,11 @@ class Applier:
             vhost = self._metadata.state.vhosts.get(event.vhost)
             if vhost is not None:
                 self._lifecycle.reconfigure(info.group for info in vhost.queues.values())
-        elif isinstance(event, events.FormatRaised):
-            self._lifecycle.reconfigure(self._metadata.state.by_group)
         elif isinstance(event, events.VHostCreated):
             self._ensure_system_exchanges(event.name)
 
     def _ensure_system_exchanges(self, vhost: str) -> None:
-        """Declare the firehose and event exchanges if a virtual host lacks them.
-
-        This uses a command that earlier releases know too, because all replicas must create a new virtual
-        host with the same contents.
-        """
+        """Declare the firehose and event exchanges if a virtual host lacks them."""
         if not self._replication.multi.is_leader(METADATA_GROUP):
             return
         state = self._metadata.state

@@ -114,7 +114,7 @@ class Locator(Api):
         """
         try:
             hosts = table(cast(Params, await self._calls.call_node(peer, "linked_hosts", {})), "hosts")
-        except ControlError as error:  # An earlier release does not know the method.
+        except ControlError as error:
             _log.debug("Node %s did not report its links: %s", peer, error)
             return
         for node in missing:
@@ -136,7 +136,7 @@ class Locator(Api):
                 await call_once(
                     endpoint, self._credentials.secrets.current, tls.client, "announce_host", params
                 )
-            except (ControlError, NodeUnreachable) as error:  # An earlier release does not know the method.
+            except (ControlError, NodeUnreachable) as error:
                 _log.debug("Cannot announce this node's host to %s: %s", endpoint, error)
 
     async def _survey(self, tls: TlsContexts, host: str, port: int) -> list[Sighting]:
@@ -161,8 +161,7 @@ class Locator(Api):
             node = self._remote_nodes().get(number(hello, "id"))
             if node is None or not self._peers.is_trusted(node.id, certificate):
                 return None
-            # An earlier release reports no host, and cannot move.
-            return Sighting(node.id, text(hello, "host", node.host), address)
+            return Sighting(node.id, text(hello, "host"), address)
         except (ControlError, EOFError, OSError) as error:
             _log.debug("No node of this cluster answers at %s, port %s: %r", address, port, error)
             return None

@@ -12,7 +12,7 @@ import logging
 import secrets
 import time
 from collections.abc import Set
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from brokers.engine import resolver
@@ -28,7 +28,7 @@ from brokers.engine.config import (
 )
 from brokers.engine.control import protocol
 from brokers.engine.control.join_secret import check_shown_certificate
-from brokers.engine.control.params import Params, flag, number, table, text
+from brokers.engine.control.params import Params, number, table, text
 from brokers.engine.control.protocol import JOIN_SECRET, ControlError, auth_failed, bad_params, conflict
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.metadata import commands
@@ -176,7 +176,7 @@ class Machines(Api):
     def send_members(self, peer: int) -> None:
         """Send the list of all nodes to ``peer``."""
         if self._credentials.links is not None:
-            members = [other.as_json() for other in self._local.config.nodes]
+            members = [asdict(other) for other in self._local.config.nodes]
             self._peers.send(peer, JSON, [json.dumps({MEMBERS_KEY: members}).encode()], JSON)
 
     def on_removed(self) -> None:
@@ -190,7 +190,7 @@ class Machines(Api):
         accepted before the metadata can introduce it.
         """
         new_nodes = [
-            NodeConfig.from_json(other) for other in members if other["id"] >= self._local.config.next_free_id
+            NodeConfig(**other) for other in members if other["id"] >= self._local.config.next_free_id
         ]
         if new_nodes:
             self._local.config = replace(self._local.config, nodes=(*self._local.config.nodes, *new_nodes))
@@ -284,13 +284,12 @@ class Machines(Api):
             text(params, "invitation"),
         )
         amqp, peer, management = (
-            number(params, purpose, low=1, below=65_536) for purpose in ("amqp", "peer", "control")
+            number(params, purpose, low=1, below=65_536) for purpose in ("amqp", "peer", "management")
         )
         self._invitation_secret(name)
         # Read first: a call that outlasts a rotation must not reveal the new secret.
         secret = self._local.config.secret()
-        # The previous release would store the files, which include a password, in cluster.json.
-        files = self._local.config.inherited_files() if flag(params, "files", False) else {}
+        files = self._local.config.inherited_files()
         applicant = NodeConfig(0, "the new node", host, amqp, peer, management, certificate)
         try:
             applicant.validate()

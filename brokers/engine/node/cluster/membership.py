@@ -10,12 +10,13 @@ import logging
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, UnreadableRecord
 from brokers.engine.core.raft.types import ChangeRefused, Membership, Status
 from brokers.engine.node.cluster.metadata_service import MetadataService
-from brokers.engine.node.cluster.peers import FORMAT, Peers
+from brokers.engine.node.cluster.peers import Peers
 
 if TYPE_CHECKING:
     from brokers.engine.config import ClusterConfig
@@ -199,11 +200,11 @@ class Memberships:
                 self._submit(commands.add_node(node.name, node.addresses, node.id))
                 return
 
-    def common_format(self) -> int:
+    def _common_format(self) -> int:
         """Return the newest wire and log format version that all nodes support, or 0 if one is down."""
         state = self._metadata.state
         links = [self._peers.links.get(other) for other in state.nodes if other != self._local.me.id]
-        return min([FORMAT, *(link.newest_format if link is not None else 0 for link in links)])
+        return min([NEWEST_FORMAT, *(link.newest_format if link is not None else 0 for link in links)])
 
     def _raise_format(self) -> None:
         """Raise the cluster's wire and log format version once all nodes are connected and support a newer one.
@@ -213,7 +214,7 @@ class Memberships:
         state = self._metadata.state
         if not self._replication.multi.is_leader(METADATA_GROUP):
             return  # Only the metadata leader raises the format.
-        newest = self.common_format()
+        newest = self._common_format()
         if newest > state.format:
             _log.info(
                 "all nodes support format %d; the cluster now uses it, and older releases can no longer join",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from brokers.engine.core.lease import MAX_TRANSIT_S, LogStatus, TopologyLease
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.node.cluster.peers import COMMAND, METADATA, Peers
+from brokers.engine.node.cluster.peers import COMMAND, Peers
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.scheduler import Scheduler
 
@@ -32,11 +32,9 @@ class MetadataForwarder:
             return multi.propose(METADATA_GROUP, payload) is not None
         if not leader:
             return False
-        if not self._peers.supports_leases(leader):
-            return self._peers.send(leader, METADATA, [payload], METADATA)
         clock = self._lease.peer_clock(leader)
         return clock is not None and self._peers.send(
-            leader, COMMAND, [clock.to_bytes(CLOCK_BYTES) + payload], METADATA
+            leader, COMMAND, [clock.to_bytes(CLOCK_BYTES) + payload], COMMAND
         )
 
     def receive(self, frame: bytes) -> None:

@@ -5,21 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from brokers.engine.core.lease import TopologyLease
-from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.directory import Directory
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.metadata_forwarder import MetadataForwarder
-from brokers.engine.node.cluster.peers import (
-    COMMAND,
-    DELIVERY,
-    JSON,
-    LEASE,
-    METADATA,
-    RAFT,
-    REPLY,
-    SESSION,
-    Peers,
-)
+from brokers.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, RAFT, REPLY, SESSION, Peers
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.rpc import Calls
 from brokers.engine.node.listeners.direct_reply_to import Replies
@@ -58,11 +47,7 @@ class PeerDispatcher:
         self._on_json = on_json
 
     def on_peer_up(self, node: int, boot: int) -> None:
-        self._lease.peer_up(
-            node,
-            supports_leases=self._peers.supports_leases(node),
-            supports_read_grants=self._peers.supports_read_grants(node),
-        )
+        self._lease.peer_up(node)
         self._replication.multi.link_up(node, boot, self._scheduler.now())
         self._queues.peer_up(node)
         self._machines.send_members(node)
@@ -82,8 +67,6 @@ class PeerDispatcher:
                 self._queues.receive(node, frame, rest)
             elif channel == RAFT:
                 self._replication.receive(node, frame, rest)
-            elif channel == METADATA:
-                self._replication.propose(METADATA_GROUP, frame)
             elif channel == JSON:
                 self._on_json(node, frame)
             elif channel == LEASE:

@@ -27,6 +27,7 @@ from brokers.engine.config import NodeConfig, local_address
 from brokers.engine.control import auth, port
 from brokers.engine.control.gate import Admission
 from brokers.engine.control.protocol import ControlError, auth_failed
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.peer_stream import Inbox, Outbox
 from brokers.engine.credentials import Keyring
 from brokers.engine.node.clocks import SteadyClock
@@ -34,26 +35,14 @@ from brokers.engine.node.cluster.relay import Relay, Route, Tunnel
 from brokers.engine.safe_log import unauthenticated_log
 from brokers.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
 
-RAFT, SESSION, JSON, METADATA, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = range(11)
+RAFT, SESSION, JSON, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = range(10)
 """The channels of a link.
 
-RAFT: consensus. SESSION: messages to queue leaders. JSON: infrequent messages. METADATA: commands for the
-metadata leader. REPLY: direct replies. LEASE: topology leases and fences. DELIVERY: messages from queue
-leaders. ALIVE: heartbeats with the synced log position. TAKEN: flow control acknowledgements. COMMAND:
-metadata commands that echo the leader's clock. RELAY: tunnels (``relay``).
+RAFT: consensus. SESSION: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
+topology leases and fences. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position.
+TAKEN: flow control acknowledgements. COMMAND: commands for the metadata leader. RELAY: tunnels (``relay``).
 """
 
-FORMAT: Final = 10
-"""The newest version of the wire and log format that this release supports.
-
-Nodes use the cluster's version (``MetadataState.format``), which is raised once all nodes support a newer one.
-Until then, each node can be downgraded.
-"""
-LEASE_FORMAT: Final = 7
-"""The first format with topology leases, relays and prepared requests. None of these is stored, so they are used on
-every link whose two ends know them, without waiting for the cluster's format."""
-READ_GRANT_FORMAT: Final = 8
-"""The first format with read grants (``core.lease``). Like leases, they depend only on the two ends of a link."""
 OUTDATED_PEER_ERROR: Final = "the peer runs a release that is too old for the cluster's format; upgrade it"
 MAX_CHANNEL_BACKLOG_BYTES: Final = 8 << 20
 """Backlog per peer and channel above which producers must pause. See ``Peers.is_backlogged``."""
@@ -118,7 +107,7 @@ class PeerLink(asyncio.Protocol):
         """The newest format that the peer supports."""
         self.boot = 0
         self.host = ""
-        """The host that the peer reports for its machine. Earlier releases report none."""
+        """The host that the peer reports for its machine."""
         self.closed = False
         self.silent_ticks = 0
         """Ticks since data last arrived."""
@@ -243,8 +232,8 @@ class PeerLink(asyncio.Protocol):
         if self._admission is not None:
             self._admission.authenticated()
         self.node, self.boot = int(hello["id"]), int(hello["boot"])
-        self.newest_format = _newest_format(hello)
-        self.host = str(hello.get("host", ""))
+        self.newest_format = int(hello["newest"])
+        self.host = str(hello["host"])
         self._peers.process_hello(hello)
         self._peers.on_authenticated(self, self.boot)
 
@@ -270,11 +259,6 @@ class PeerLink(asyncio.Protocol):
         data = self.outbox.take()
         if data:
             self.transport.write(data)
-
-
-def _newest_format(hello: dict[str, Any]) -> Any:
-    """Return the newest format version in a peer's handshake data. The earliest releases report only ``format``."""
-    return hello.get("newest", hello.get("format"))
 
 
 class Peers:
@@ -335,15 +319,6 @@ class Peers:
         """
         self._probes: dict[int, asyncio.Task[None]] = {}
 
-    def supports_leases(self, node: int) -> bool:
-        """Return whether ``node`` is connected and its release supports topology leases."""
-        link = self.links.get(node)
-        return link is not None and link.newest_format >= LEASE_FORMAT
-
-    def supports_read_grants(self, node: int) -> bool:
-        link = self.links.get(node)
-        return link is not None and link.newest_format >= READ_GRANT_FORMAT
-
     def silence(self, node: int) -> float:
         """Return the seconds since data arrived from ``node``, or infinity without a link."""
         link = self.links.get(node)
@@ -352,7 +327,7 @@ class Peers:
     def linked_hosts(self) -> dict[int, str]:
         """Return the hosts that the responsive peers report for themselves, by node ID."""
         links = self.links.items()
-        return {node: link.host for node, link in links if link.host and self.silence(node) < SUSPECT_AFTER_S}
+        return {node: link.host for node, link in links if self.silence(node) < SUSPECT_AFTER_S}
 
     def certificate_of(self, node: int) -> str:
         other = self._peer_configs.get(node)
@@ -370,9 +345,8 @@ class Peers:
             "boot": self._boot,
             "cluster": self._cluster,
             "format": self._format(),
-            "newest": FORMAT,
+            "newest": NEWEST_FORMAT,
             "time": [self._clock.now(), self._clock.in_use],
-            "synced": self._synced(),  # Read only by earlier releases.
             "logs": {str(node): [boot, *position] for node, boot, position in records if boot},
         }
 
@@ -395,25 +369,22 @@ class Peers:
         """Return why a peer that knows the secret must still be rejected, or an empty string."""
         if hello.get("cluster") != self._cluster:
             return f"the peer belongs to cluster {hello.get('cluster')!r}, not {self._cluster!r}"
-        node_id, newest_format = hello.get("id"), _newest_format(hello)
-        if not all(
-            isinstance(value, int)
-            for value in (node_id, newest_format, hello.get("boot"), hello.get("format"))
-        ):
+        if not all(isinstance(hello.get(key), int) for key in ("id", "boot", "format", "newest")):
             return (
                 f"the peer's handshake lacks a valid node ID, boot ID or data format version: {hello!r:.200}"
             )
-        if newest_format < self._format():
+        if hello["newest"] < self._format():
             return OUTDATED_PEER_ERROR
-        if hello["format"] > FORMAT:
+        if hello["format"] > NEWEST_FORMAT:
             return "this node's release is too old for the cluster's format; upgrade this node"
         if problem := self.address_problem(hello, expected):
             return problem
+        node_id = hello["id"]
         if not self.is_trusted(node_id, certificate):
             return (
                 f"the cluster has no node {node_id} on the peer's machine; if that node was removed, stop it"
             )
-        link = self.links.get(hello["id"])
+        link = self.links.get(node_id)
         if self._tls is not None and link is not None and not link.closed and link.boot != hello["boot"]:
             # The link of a process that has ended closes, or times out, before long.
             return (
@@ -429,9 +400,9 @@ class Peers:
         if node_id == self._me.id or (expected is not None and node_id != expected):
             return f"the peer is node {node_id}, but node {expected} was expected"
         known = self._peer_configs.get(node_id)
-        if self._tls is not None and known is not None and hello.get("host", known.host) != known.host:
+        if self._tls is not None and known is not None and (host := hello.get("host")) != known.host:
             # It may be a copy of that node. ``Locator`` decides.
-            return f"the move of {known.name} from {known.host} to {hello['host']!r:.260} is not verified yet"
+            return f"the move of {known.name} from {known.host} to {host!r:.260} is not verified yet"
         return ""
 
     def is_trusted(self, node: Any, certificate: str) -> bool:
@@ -521,7 +492,7 @@ class Peers:
     def _can_relay(self, node: int) -> bool:
         link = self.links.get(node)
         is_direct = link is not None and not link.via and link.age_ticks >= MIN_CARRIER_AGE_TICKS
-        return is_direct and self.supports_leases(node) and self.silence(node) < SUSPECT_AFTER_S / 2
+        return is_direct and self.silence(node) < SUSPECT_AFTER_S / 2
 
     def _send_relayed(self, node: int, parts: list[bytes], lane: int) -> bool:
         link = self.links.get(node)

@@ -21,7 +21,6 @@ from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.passwords import SALT_BYTES, hash_password
-from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, NodeInfo, Permission
 from brokers.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.engine.core.routing.patterns import check_pattern
@@ -44,17 +43,6 @@ _log = logging.getLogger(__name__)
 
 Call = Callable[[str, dict[str, Any]], Awaitable[Any]]
 Warn = Callable[[str], None]
-
-
-class _RejectedItemsError(ConfigError):
-    """Required items of a file were rejected. ``summary`` lists the first of them with the reasons."""
-
-    def __init__(self, path: Path, failures: Sequence[str]) -> None:
-        self.summary = "; ".join(failures[:MAX_REPORTED_ITEMS])
-        super().__init__(
-            f"{len(failures)} of the definitions in {path} cannot be imported; correct or remove them: "
-            + self.summary
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +83,11 @@ class DefaultAccess:
         )
 
     def bootstrap_command(self, cluster_id: str, nodes: Sequence[NodeInfo]) -> commands.Command:
-        """Return the one command that creates the cluster and its user, so that no other user ever exists.
-
-        It also sets the cluster format, so that the first clients find all features, even while a node is down.
-        """
+        """Return the one command that creates the cluster and its user, so that no other user ever exists."""
         password_hash = hash_password(self.password, secrets.token_bytes(SALT_BYTES))
-        command = commands.bootstrap(cluster_id, self.user, password_hash, nodes)
-        return commands.with_default_access(command, self.vhost, self.tags, self.permission)
+        return commands.bootstrap(
+            cluster_id, self.user, password_hash, nodes, self.vhost, self.tags, self.permission
+        )
 
 
 def _read_pattern(variable: str) -> str:
@@ -155,7 +141,7 @@ class StartupDefinitions:
         self._record_path = local.config.folder / IMPORTED_DEFINITIONS
         self._record_at_start = self._read_record() if self._documents else ""
 
-    async def run(self, call: Call, cluster_format: int) -> None:
+    async def run(self, call: Call) -> None:
         """Import the definitions with the control API's ``call``. Raise ``ConfigError`` if that fails."""
         documents, self._documents = self._documents, {}
         if not documents:
@@ -168,10 +154,6 @@ class StartupDefinitions:
             was_just_imported = record != self._record_at_start
             if record.startswith(digest) and (self._skips_unchanged or was_just_imported):
                 _log.info("skipping the definitions, which have not changed since they were imported")
-                return
-            if cluster_format < TRAFFIC_CONTROL_FORMAT:
-                # Not recorded, so that the next start imports the items that had to be postponed.
-                await _import_during_upgrade(call, documents)
                 return
             for path, document in documents.items():
                 await _import(call, path, document, _log.warning)
@@ -220,23 +202,6 @@ def _is_optional(section: str, item: dict[str, Any]) -> bool:
             return section in _OPTIONAL_SECTIONS
 
 
-async def _import_during_upgrade(call: Call, documents: dict[Path, dict[str, Any]]) -> None:
-    """Import the items that the cluster's format allows. Raise ``ConfigError`` only for invalid definitions.
-
-    The format is raised only when all nodes run, so a node that insisted on it would block the upgrade.
-    """
-    for path, document in documents.items():
-        try:
-            await _import(call, path, document, _log.warning)
-        except _RejectedItemsError as error:
-            await check_definitions(documents, _log.debug, has_cluster=True)
-            _log.warning(
-                "the import of %s is incomplete until a node starts after all nodes were upgraded: %s",
-                path,
-                error.summary,
-            )
-
-
 async def _import(call: Call, path: Path, document: dict[str, Any], warn: Warn) -> None:
     _remove_federation_keys(path, document, warn)
     while True:
@@ -255,4 +220,7 @@ async def _import(call: Call, path: Path, document: dict[str, Any], warn: Warn) 
         else:
             failures.append(f"{section}[{index}]: {reason}")
     if failures:
-        raise _RejectedItemsError(path, failures)
+        raise ConfigError(
+            f"{len(failures)} of the definitions in {path} cannot be imported; correct or remove them: "
+            + "; ".join(failures[:MAX_REPORTED_ITEMS])
+        )

@@ -296,8 +296,6 @@ class Replication:
         boot, position = self._previous_sync
         if position > self.log.initial_end:
             self._mark_log_outdated(boot, position)
-        elif boot:  # only releases without a lineage file write their boot ID here
-            self.log.lineage.add_previous(boot)
 
     def check_peer_record(self, peer: int, boot: int, position: Position) -> None:
         """Detect lost log data by comparing the log with a connecting peer's record.

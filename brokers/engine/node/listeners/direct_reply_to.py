@@ -211,7 +211,7 @@ class ReplyTarget:
 
 
 def is_reachable_from(address: str, vhost: str) -> bool:
-    """Return whether publishers in ``vhost`` may use ``address``. Addresses of older nodes name no vhost."""
+    """Return whether publishers in ``vhost`` may use ``address``. One without a vhost has no consumer."""
     tags = address.removeprefix(ADDRESS_PREFIX).split(".")[2:]
     return not tags or tags == [_vhost_tag(vhost)]
 

@@ -62,8 +62,7 @@ class Logins:
         """The number of pending hash computations, by source address."""
         self._verify_key = secrets.token_bytes(32)
         self._executor = ThreadPoolExecutor(1, "password")
-        """A single thread: each hash needs 16 MiB, and unauthenticated clients must not be able to multiply that.
-        """
+        """A single thread, so that unauthenticated clients cannot occupy more than one core."""
 
     def check(self, connection: Connection, user: str, password: str, done: Done) -> None:
         """Authenticate ``user``, and call ``done`` with None or an error, possibly after a delay."""

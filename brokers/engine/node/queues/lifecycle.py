@@ -7,7 +7,6 @@ from functools import partial
 
 from brokers.engine.core.metadata import events
 from brokers.engine.core.metadata.policies import effective_policy, merge_policies
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT, TRAFFIC_CONTROL_FORMAT
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.engine.core.queue.settings import resolve_settings
@@ -92,10 +91,6 @@ class QueueLifecycle:
         names = [applied.name if applied is not None else None for applied in (policy, operator)]
         self._queues.policies[info.group] = names[0], names[1]
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
-        if self._metadata.state.format < RABBITMQ_4_FORMAT:
-            settings = settings.for_older_replicas()
-        if self._metadata.state.format < TRAFFIC_CONTROL_FORMAT:
-            settings = settings.without_traffic_control()
         self._queues.configure(info.group, settings)
 
     def close_crashed(self) -> None:

@@ -186,7 +186,6 @@ class Queues:
                 mark=self._mark_link,
                 congested=self._is_congested,
                 identify=encode_consumer_identity,
-                supports_prepare=lambda node: node == self._me or self._peers.supports_leases(node),
                 admit=self._admit_delivery,
                 schedule_acks=self._links_with_delayed_acks.append,
             )

@@ -19,7 +19,6 @@ from brokers.engine.control.params import Params, number
 from brokers.engine.control.protocol import ControlError, conflict, not_found, timed_out
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue.entries import encode_watermark
-from brokers.engine.core.queue.gate_record import OPEN_GATE
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.node.cluster.rpc import Api, Calls
 from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica
@@ -92,8 +91,7 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "retries": sorted(state.retries.items()),
         "priorities": None if state.priorities is None else list(state.priorities.to_ints()),
         "keys": state.keys.to_ints().tolist(),
-        # Omitted if unused, so that the digest equals that of an older release.
-        **({} if state.gate == OPEN_GATE else {"gate": list(state.gate)}),
+        "gate": list(state.gate),
     }
 
 
@@ -253,7 +251,7 @@ class Scrub(Api):
         for node, answer in zip([self._local.me.id, *followers], answers, strict=True):
             if isinstance(answer, str | None):
                 hashes[node] = answer
-            # A ControlError means that the node is unreachable, busy, fenced or of an earlier release.
+            # A ControlError means that the node is unreachable, busy, fenced or has another ``HASH_VERSION``.
             elif not isinstance(answer, ControlError):
                 raise TypeError(
                     f"replica consistency check: unexpected response from node {node}: {answer!r:.200}"

@@ -75,7 +75,7 @@ class SurplusReplicas(Api):
         params = {"node": self._local.me.id, "groups": groups}
         try:
             answer = await self._calls.call_node(leader, "parted_with", params)
-        except ControlError as error:  # The leader is busy, unreachable or of an earlier release.
+        except ControlError as error:  # The leader is busy or unreachable.
             _log.debug(
                 "node %d did not confirm which replicas have moved off this node and can be dropped; "
                 "keeping them for now: %s",

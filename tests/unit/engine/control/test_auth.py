@@ -61,9 +61,9 @@ def test_an_answer_cannot_be_replayed_to_another_challenge() -> None:
 
 def test_a_control_credential_does_not_open_a_peer_link() -> None:
     server = ServerHandshake(Keyring(SECRET), auth.PEER)
-    challenge = json.loads(server.challenge()) | {"role": auth.CONTROL}
+    challenge = json.loads(server.challenge()) | {"roles": [auth.CONTROL]}
     answer = json.loads(ClientHandshake(SECRET, auth.CONTROL).answer(json.dumps(challenge).encode()))
-    with pytest.raises(ControlError, match="this is a peer connection, but the other side expects 'control'"):
+    with pytest.raises(ControlError, match="this is a peer connection, but the other side expects .*control"):
         server.receive(json.dumps(answer).encode())
     with pytest.raises(ControlError, match="does not know"):
         server.receive(json.dumps(answer | {"role": auth.PEER}).encode())

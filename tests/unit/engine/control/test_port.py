@@ -1,15 +1,14 @@
-"""The cluster port, which peers and control clients share, and its compatibility with the previous release."""
+"""The cluster port, which peers and control clients share."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import aclosing
 
 import pytest
 
-from brokers.engine.control import auth, port
-from brokers.engine.control.client import ControlClient, Endpoint, watch
+from brokers.engine.control import auth
+from brokers.engine.control.client import ControlClient
 from brokers.engine.control.gate import Admission
 from brokers.engine.control.protocol import ControlError
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -51,9 +50,9 @@ def exchange(data: bytes) -> list[bytes]:
     return asyncio.run(scenario())
 
 
-def test_peer_of_the_previous_release_is_challenged_with_its_role() -> None:
+def test_client_is_passed_to_the_protocol_of_its_role() -> None:
     challenge, response = exchange(b'{"role":"peer"}\n')
-    assert json.loads(challenge)["role"] == auth.PEER
+    assert json.loads(challenge)["roles"] == [auth.PEER, auth.CONTROL]
     assert response == b'peer received {"role":"peer"}'
 
 
@@ -81,20 +80,5 @@ def test_control_client_needs_the_secret_on_the_shared_port() -> None:
             assert await asyncio.to_thread(ControlClient([server.endpoint], SECRET).call, "ping")
             with pytest.raises(ControlError, match="does not know this cluster's secret"):
                 await asyncio.to_thread(ControlClient([server.endpoint], bytes(32)).call, "ping")
-
-    asyncio.run(scenario())
-
-
-def test_clients_use_the_separate_control_port_of_the_previous_release() -> None:
-    async def scenario() -> None:
-        peer_only = await port.listen("127.0.0.1", 0, {auth.PEER: EchoPeer}, dict, None)
-        async with RunningServer("node1") as control, asyncio.timeout(WAIT_TIMEOUT_S):
-            endpoint = Endpoint(
-                "node1", "127.0.0.1", peer_only.sockets[0].getsockname()[1], control.endpoint.port
-            )
-            assert await asyncio.to_thread(ControlClient([endpoint], SECRET).call, "ping")
-            async with aclosing(watch([endpoint], SECRET)) as changes:
-                assert (await anext(changes))["full"]
-        peer_only.close()
 
     asyncio.run(scenario())

@@ -16,7 +16,7 @@ from brokers.engine.core.metadata.state_machine import Metadata, Result
 from brokers.engine.core.metadata.topology import NodeInfo, QueueInfo
 from brokers.engine.core.routing.router import route
 
-HASH = "scrypt$2$1$1$c2FsdA==$a2V5"
+HASH = "rabbit_password_hashing_sha256$ZR6073Is7PCJtCE5ohUrM57cNa+lPC+cH8wWWcSvKqHs9zTc"
 NODES = tuple(
     NodeInfo(number, f"node{number}", {"amqp": f"127.0.0.1:{5671 + number}"}) for number in (1, 2, 3)
 )

@@ -8,8 +8,6 @@ import pytest
 
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.events import FormatRaised
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT
 from brokers.engine.core.metadata.state_machine import Metadata
 from tests.unit.engine.metadata.support import Client, Cluster
 
@@ -53,26 +51,16 @@ def test_existing_queue_can_be_redeclared_after_the_default_changes(cluster: Clu
     assert len(client.committed) == 1
 
 
-def test_snapshot_has_the_default_type_only_if_one_is_set(cluster: Cluster) -> None:
-    assert b"default_queue_type" not in cluster.metadata.snapshot()
+def test_snapshot_has_the_default_type(cluster: Cluster) -> None:
     cluster.commit(commands.set_vhost("/", default_queue_type="quorum"))
     replica = Metadata()
     replica.restore(cluster.metadata.snapshot())
     assert replica.state.vhosts["/"].default_queue_type == "quorum"
 
 
-def test_raised_format_is_reported_by_the_log_and_by_a_snapshot(cluster: Cluster) -> None:
-    replica = Metadata()
-    replica.restore(cluster.metadata.snapshot())
-    assert cluster.commit(commands.raise_format(RABBITMQ_4_FORMAT)).events == (FormatRaised(),)
-    assert replica.restore(cluster.metadata.snapshot()) == [FormatRaised()]
-
-
-def test_delayed_retry_arguments_are_compared_once_all_replicas_know_them(
+def test_delayed_retry_arguments_are_compared_when_the_command_is_applied(
     cluster: Cluster, client: Client
 ) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-delayed-retry-min": 1}))
     concurrent = {**client.committed[0], "arguments": {}}
-    assert cluster.commit(concurrent).error is None
-    cluster.commit(commands.raise_format(RABBITMQ_4_FORMAT))
     assert "x-delayed-retry-min" in str(cluster.commit(concurrent).error)

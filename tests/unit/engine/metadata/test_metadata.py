@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from brokers.engine.core.amqp.table import Timestamp
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.commands import Command
 from brokers.engine.core.metadata.events import (
@@ -220,9 +221,10 @@ def test_restore_emits_vhost_user_and_node_events() -> None:
         (b"", "Expecting value"),
         (b"\xff{}", "codec can't decode"),
         (b"[]", "not a snapshot"),
-        (b'{"format": 99}', "format 99; this release supports format 1"),
-        (b'{"format": 1}', "damaged metadata snapshot"),
-        (b'{"format": 1, "cluster": "", "next_group": 1, "next_node": 1, "vhosts": [1]}', "damaged"),
+        (b'{"format": 99}', "format 99; this release supports formats 11"),
+        (b'{"format": 10}', "format 10; this release supports formats 11"),
+        (b'{"format": 11}', "damaged metadata snapshot"),
+        (b'{"format": 11, "cluster": "", "next_group": 1, "next_node": 1, "vhosts": [1]}', "damaged"),
     ],
 )
 def test_unreadable_snapshot_is_rejected_and_changes_nothing(data: bytes, text: str) -> None:
@@ -414,7 +416,7 @@ def test_replicated_queue_requires_a_live_node(cluster: Cluster) -> None:
 
 def test_snapshots_are_compact_json() -> None:
     value = json.loads(Cluster().metadata.snapshot())
-    assert value["format"] == 1
+    assert value["format"] == NEWEST_FORMAT
 
 
 def test_unexpected_exception_rejects_command_as_internal_error(monkeypatch: pytest.MonkeyPatch) -> None:

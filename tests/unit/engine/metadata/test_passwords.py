@@ -23,12 +23,6 @@ def test_rabbitmq_hash_is_verified() -> None:
     assert not verify_password("Guest", stored)
 
 
-def test_legacy_scrypt_hash_is_verified() -> None:
-    """RFC 7914, section 12, second test vector, truncated to 32 bytes."""
-    stored = "scrypt$1024$8$16$TmFDbA==$/bq+HJ00cgB4VucZDQHp/nxq18vII3gw53N2Y0s3MWI="
-    assert verify_password("password", stored)
-
-
 def test_empty_hash_or_password_never_matches() -> None:
     assert not verify_password("", "")
     assert not verify_password("x", "")
@@ -53,13 +47,6 @@ def test_non_utf8_password_is_verified() -> None:
         "rabbit_password_hashing_sha256$c2FsdGtleQ==",
         "rabbit_password_hashing_sha256$?",
         "md5$16$8$1$c2FsdA==$a2V5",
-        "scrypt$sixteen$8$1$c2FsdA==$a2V5",
-        "scrypt$17$8$1$c2FsdA==$a2V5",
-        "scrypt$1073741824$8$1$c2FsdA==$a2V5",
-        "scrypt$1048576$32$1$c2FsdA==$a2V5",
-        "scrypt$16$8$99$c2FsdA==$a2V5",
-        "scrypt$16$8$1$?$a2V5",
-        "scrypt$16$8$1$c2FsdA==$",
     ],
 )
 def test_invalid_hash_is_rejected_before_hashing(stored: str) -> None:

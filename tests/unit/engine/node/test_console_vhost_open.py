@@ -1,4 +1,4 @@
-"""A stored permission, such as one set on a node of an earlier release, does not open the reserved virtual host."""
+"""A stored permission does not open the reserved virtual host."""
 
 from __future__ import annotations
 

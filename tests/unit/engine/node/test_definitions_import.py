@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from brokers.engine.config import ConfigError
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT, TRAFFIC_CONTROL_FORMAT
-from brokers.engine.node.cluster import membership
-from brokers.engine.node.cluster.provisioning import StartupDefinitions, check_definitions
+from brokers.engine.node.cluster.provisioning import check_definitions
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
 __all__ = ["run"]
@@ -87,33 +84,3 @@ def test_check_assumes_that_a_cluster_has_other_objects(section: str, field: str
     assert "elsewhere" in warning
     with pytest.raises(ConfigError, match="elsewhere"):
         check(document, has_cluster=False)
-
-
-def test_items_that_need_a_newer_format_are_imported_at_the_next_start(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def scenario(broker: Broker) -> None:
-        node, state, path = broker.node, broker.node.metadata.state, tmp_path / "definitions.json"
-        monkeypatch.setenv("MQ_DEFINITIONS", str(path))
-        monkeypatch.setenv("MQ_DEFINITIONS_SKIP_IF_UNCHANGED", "yes")
-
-        async def start(document: dict[str, Any], cluster_format: int) -> None:
-            path.write_text(json.dumps(document))
-            monkeypatch.setattr(membership, "FORMAT", cluster_format)
-            state.format = cluster_format
-            await StartupDefinitions(node.local).run(node.calls.call, cluster_format)
-
-        with pytest.raises(ConfigError, match="unknown exchange type"):
-            await start({"exchanges": [{"vhost": "/", "name": "e", "type": "typo"}]}, RABBITMQ_4_FORMAT - 1)
-
-        await start(SHOP, RABBITMQ_4_FORMAT - 1)
-        assert "is incomplete until" in caplog.text
-        assert "mail" in state.vhosts["/"].queues
-        assert "shop" not in state.vhosts
-
-        await start(SHOP, TRAFFIC_CONTROL_FORMAT)
-        assert state.queue("shop", "orders").type == "quorum"
-        assert state.vhosts["/"].bindings_from("shards")
-        assert state.global_parameters["region"] == "eu"
-
-    run(scenario)

@@ -51,7 +51,7 @@ def test_large_tasks_are_grouped_by_their_exact_name(protocol: int) -> None:
     assert cause.identity != cause._replace(task="shop.v3.charge").identity
 
 
-def test_the_id_of_a_cause_without_a_task_is_that_of_earlier_releases() -> None:
+def test_the_id_of_a_cause_without_a_task_is_stable() -> None:
     assert Cause("rejected", "orders", "k", "", "text").identity == "321df6265c85c531"
 
 

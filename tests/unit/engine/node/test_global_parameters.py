@@ -8,10 +8,8 @@ import pytest
 
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.management.definitions import export
-from brokers.engine.node.cluster import membership
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
 __all__ = ["run"]
@@ -36,17 +34,6 @@ def test_parameters_and_protection_survive_snapshots_and_backups(run: Run) -> No
         assert metadata.state.global_parameters == {"owners": {"shop": ["ops"]}}
         with pytest.raises(ControlError, match="protected from deletion"):
             await broker.call("delete_vhost", name="shop")
-
-    run(scenario)
-
-
-def test_new_commands_are_refused_during_a_rolling_upgrade(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(broker: Broker) -> None:
-        monkeypatch.setattr(membership, "FORMAT", RABBITMQ_4_FORMAT - 1)
-        broker.node.service.metadata.state.format = RABBITMQ_4_FORMAT - 1
-        for method in ("set_global_parameter", "delete_global_parameter", "set_deletion_protection"):
-            with pytest.raises(ControlError, match="upgrade"):
-                await broker.call(method, name="owners", value=1)
 
     run(scenario)
 

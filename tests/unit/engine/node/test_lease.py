@@ -27,7 +27,7 @@ class Network:
         self.undecided = 0
         self.leases = {node: self._create(node) for node in self.ids}
         for node, peer in permutations(self.ids, 2):
-            self.leases[node].peer_up(peer, supports_leases=True, supports_read_grants=True)
+            self.leases[node].peer_up(peer)
         for lease in self.leases.values():
             lease.activate()
         self.run(2 * LEASE_S)
@@ -48,8 +48,8 @@ class Network:
             self.frames[node, peer].clear()
             self.frames[peer, node].clear()
             self.leases[peer].peer_down(node)
-            self.leases[peer].peer_up(node, supports_leases=True, supports_read_grants=True)
-            self.leases[node].peer_up(peer, supports_leases=True, supports_read_grants=True)
+            self.leases[peer].peer_up(node)
+            self.leases[node].peer_up(peer)
         self.apply(index, node)
         self.leases[node].activate()
 
@@ -130,12 +130,6 @@ def test_a_peer_that_does_not_report_a_command_is_asked_on_the_next_tick() -> No
     assert not completed
     network.run(TICK_S)
     assert completed
-
-
-def test_a_peer_that_has_never_reported_unasked_is_asked_at_once() -> None:
-    network = Network()
-    network.apply(1, 1, 2, 3)
-    assert network.fence(1, is_own_command=True)
 
 
 def test_the_majority_keeps_its_leases_without_interruption_when_a_node_fails() -> None:
@@ -246,13 +240,3 @@ def test_read_grants_outlast_an_undecided_command_and_delay_fences() -> None:
     while not completed:
         network.run(TICK_S)
     assert [node for node, lease in network.leases.items() if lease.is_current()] == [1, 2]
-
-
-def test_an_older_peer_receives_no_read_grants() -> None:
-    network = Network()
-    for node in (1, 2):
-        network.leases[node].peer_down(3)
-        network.leases[node].peer_up(3, supports_leases=True, supports_read_grants=False)
-    network.undecided = 1
-    network.run(MAX_UNDECIDED_S + 2 * LEASE_S)
-    assert not network.leases[3].is_current()

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +15,7 @@ import pytest
 from brokers.engine import machine_keys
 from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.protocol import CONFLICT, ControlError, timed_out
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.commands import Command
 from brokers.engine.core.metadata.state_machine import Metadata
@@ -22,7 +23,6 @@ from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.types import Membership
 from brokers.engine.management.forced_recovery import Survivor
 from brokers.engine.node.cluster.machines import INVITATION_TTL_S, Machines
-from brokers.engine.node.cluster.peers import FORMAT
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.node.support import assemble
 
@@ -133,7 +133,12 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
     scheduler = SimpleNamespace(now=lambda: 0.0)
     machines = machines_with(
         local=SimpleNamespace(
-            config=SimpleNamespace(nodes=(me, running, lost), secret=bytes, rotation=lambda credential: None),
+            config=SimpleNamespace(
+                nodes=(me, running, lost),
+                secret=bytes,
+                inherited_files=dict,
+                rotation=lambda credential: None,
+            ),
             me=me,
         ),
         credentials=SimpleNamespace(links=object()),
@@ -144,10 +149,16 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
     vars(machines)["_check_port"] = reach
     asyncio.run(machines.do_invite({}))
     [name] = machines._invitations
-    newcomer = replace(lost, certificate=machine_keys.certificate(tmp_path)).as_json()
+    newcomer = asdict(replace(lost, certificate=machine_keys.certificate(tmp_path)))
 
     def join_error(**overrides: object) -> str:
-        params = {**newcomer, "invitation": name, "format": FORMAT, "time": int(time.time()), **overrides}
+        params = {
+            **newcomer,
+            "invitation": name,
+            "format": NEWEST_FORMAT,
+            "time": int(time.time()),
+            **overrides,
+        }
         with pytest.raises(ControlError) as caught:
             asyncio.run(machines.do_join(params))
         return caught.value.text
@@ -209,7 +220,7 @@ def test_returning_node_learns_of_new_nodes_but_not_of_removed_ones(tmp_path: Pa
     machines = machines_with(
         local=SimpleNamespace(config=config, me=first), peers=SimpleNamespace(set_members=followed.extend)
     )
-    machines.on_members([replace(first, host="10.0.0.9").as_json(), second.as_json(), third.as_json()])
+    machines.on_members([asdict(replace(first, host="10.0.0.9")), asdict(second), asdict(third)])
     assert followed == [third]
 
 

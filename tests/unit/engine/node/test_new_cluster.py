@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.node.cluster.provisioning import DefaultAccess
 from tests.unit.engine.metadata.support import NODES
@@ -20,4 +20,4 @@ def test_first_command_sets_the_format_and_the_default_vhost(
     command = DefaultAccess.from_environment().bootstrap_command("cluster", NODES)
     assert metadata.apply(commands.with_request_id(command, 1, 1)).error is None
     replica.restore(metadata.snapshot())
-    assert (replica.state.format, replica.state.default_vhost) == (TRAFFIC_CONTROL_FORMAT, vhost)
+    assert (replica.state.format, replica.state.default_vhost) == (NEWEST_FORMAT, vhost)

@@ -150,7 +150,7 @@ def test_repaired_log_is_not_distrusted_again_for_the_same_process(machine: Mach
 
 def test_handshake_does_not_replace_the_record_of_a_peer(machine: Machine) -> None:
     """The peer may crash before it has read the record."""
-    hello: dict[str, Any] = {"id": 2, "boot": 13, "time": [0, False], "synced": [9, 0], "logs": {}}
+    hello: dict[str, Any] = {"id": 2, "boot": 13, "time": [0, False], "logs": {}}
     with machine.running() as node:
         node.peers.record_position(2, 11, (3, 500))
         node.peers.process_hello(hello)
@@ -158,14 +158,9 @@ def test_handshake_does_not_replace_the_record_of_a_peer(machine: Machine) -> No
         assert node.sync_marker.read(2) == (11, (3, 500))
 
 
-@pytest.mark.parametrize("is_downgrade", [False, True])
-def test_log_of_a_release_without_lineage_is_current(machine: Machine, is_downgrade: bool) -> None:
-    machine.run_with_peer()
-    with machine.running() as node:
-        record = machine.write(node)
-        node.sync_marker.record(1, *record)
-    if not is_downgrade:
-        (machine.log_folder / FILE_NAME).unlink()
+def test_log_that_has_lost_its_lineage_file_is_current(machine: Machine) -> None:
+    record = machine.run_with_peer()
+    (machine.log_folder / FILE_NAME).unlink()
     machine.run_alone(2)
     assert not machine.is_outdated(record)
 

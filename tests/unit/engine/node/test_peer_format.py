@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from typing import Any, get_type_hints
 
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
 from brokers.engine.core.queue.entries import Run, encode_batch
 from brokers.engine.core.raft import messages as raft
@@ -16,8 +17,8 @@ from brokers.engine.core.session import codec as session
 from brokers.engine.core.session import messages as m
 from brokers.engine.node.cluster import peers
 
-EXPECTED_FORMAT_AND_DIGEST = (10, "78e605c578fbcb21")
-"""``peers.FORMAT`` and the digest of ``encode_samples()`` in that format."""
+EXPECTED_FORMAT_AND_DIGEST = (11, "7005019620610706")
+"""``NEWEST_FORMAT`` and the digest of ``encode_samples()`` in that format."""
 
 SAMPLES: dict[object, object] = {
     bool: True,
@@ -50,7 +51,7 @@ def encode_samples() -> bytes:
 
 def test_wire_format_changes_only_with_the_format_version() -> None:
     digest = sha256(encode_samples()).hexdigest()[:16]
-    assert (peers.FORMAT, digest) == EXPECTED_FORMAT_AND_DIGEST, (
-        "the peer wire format changed: increment FORMAT in peers.py, send the new messages only once the cluster "
+    assert (NEWEST_FORMAT, digest) == EXPECTED_FORMAT_AND_DIGEST, (
+        "the peer wire format changed: increment NEWEST_FORMAT, send the new messages only once the cluster "
         f"has that format, and set the digest in EXPECTED_FORMAT_AND_DIGEST to {digest!r}"
     )

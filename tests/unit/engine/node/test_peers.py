@@ -1,4 +1,4 @@
-"""The link between two nodes, with a slow peer or a peer of the previous version."""
+"""The link between two nodes, with a slow peer or a peer that supports another format."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ClusterConfig, NodeConfig
+from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.peer_stream import MIN_WINDOW_BYTES
 from brokers.engine.node.clocks import SteadyClock
-from brokers.engine.node.cluster.peers import FORMAT, LEASE, MAX_CHANNEL_BACKLOG_BYTES, SESSION, Peers
+from brokers.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, SESSION, Peers
 from brokers.engine.storage.sync_marker import SyncMarker
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -26,7 +27,7 @@ class LinkEnd:
 
     def __init__(self, config: ClusterConfig, me: NodeConfig) -> None:
         self.me = me
-        self.format = FORMAT
+        self.format = NEWEST_FORMAT
         """The cluster's format version, as known to this node."""
         self.frames: list[tuple[int, int]] = []
         """(channel, size) of each received frame."""
@@ -95,22 +96,22 @@ def test_slow_peer_causes_backpressure_without_losing_the_link(tmp_path: Path) -
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("format_", [FORMAT - 1, FORMAT])
-def test_previous_version_can_connect_until_the_cluster_format_is_upgraded(
+@pytest.mark.parametrize("format_", [NEWEST_FORMAT, NEWEST_FORMAT + 1])
+def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, format_: int
 ) -> None:
     hello = Peers.hello
     attempts: list[int] = []
 
-    def older_hello(self: Peers) -> dict[str, Any]:
+    def mixed_hello(self: Peers) -> dict[str, Any]:
         fields = hello(self)
         if fields["id"] == 1:
             attempts.append(1)
-            fields["format"] = FORMAT - 1
-            del fields["newest"]
+        else:
+            fields["newest"] = NEWEST_FORMAT + 1
         return fields
 
-    monkeypatch.setattr(Peers, "hello", older_hello)
+    monkeypatch.setattr(Peers, "hello", mixed_hello)
 
     async def run() -> bool:
         first, second = await start_pair(tmp_path)
@@ -124,9 +125,9 @@ def test_previous_version_can_connect_until_the_cluster_format_is_upgraded(
         return linked
 
     with caplog.at_level(logging.WARNING, "brokers.engine.node.cluster.peers"):
-        assert asyncio.run(run()) == (format_ < FORMAT)
+        assert asyncio.run(run()) == (format_ == NEWEST_FORMAT)
     warnings = [record.getMessage() for record in caplog.records if "too old" in record.getMessage()]
-    assert len(warnings) == (format_ == FORMAT)
+    assert bool(warnings) == (format_ > NEWEST_FORMAT)
 
 
 def test_link_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(tmp_path: Path) -> None:
@@ -136,7 +137,7 @@ def test_link_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(
         first, second = await start_pair(tmp_path)
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await second.linked.wait()
-            second.format = FORMAT + 1
+            second.format = NEWEST_FORMAT + 1
             while second.linked.is_set():
                 second.peers.tick()
                 await asyncio.sleep(0)

@@ -16,11 +16,9 @@ from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state import USER_LIMITS_FORMAT
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.management.definitions import export
-from brokers.engine.node.cluster import membership
 from brokers.engine.node.listeners import logins
 from brokers.engine.node.listeners.revocation import Revocation
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -265,18 +263,11 @@ def test_user_limits_survive_edits_snapshots_and_definitions(run: Run) -> None:
     run(scenario)
 
 
-def test_user_limits_are_validated_and_wait_for_the_cluster_format(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_user_limits_are_validated(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         for user, limits in (("guest", {"max-queues": 1}), ("guest", {"max-channels": "1"}), ("nobody", {})):
             with pytest.raises(ControlError):
                 await broker.call("set_user_limits", user=user, limits=limits)
-        monkeypatch.setattr(membership, "FORMAT", USER_LIMITS_FORMAT - 1)
-        broker.node.service.metadata.state.format = USER_LIMITS_FORMAT - 1
-        for method in ("set_user_limits", "set_user"):
-            with pytest.raises(ControlError, match="upgrade"):
-                await broker.call(method, user="guest", name="guest", limits={"max-channels": 1})
 
     run(scenario)
 

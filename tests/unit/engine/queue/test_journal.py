@@ -103,27 +103,8 @@ def test_journal_does_not_change_queue_state() -> None:
     assert with_journal.dump() == without.dump()
 
 
-@pytest.mark.parametrize(("version", "columns"), [(1, 6), (2, 7), (3, 8)])
-def test_snapshots_of_earlier_versions_are_read(version: int, columns: int) -> None:
-    """Earlier versions had no journals, had no moved messages, or stored keys as strings."""
-    state = QueueState()
-    state.apply(
-        1, entries.encode_publish(0, entries.encode_batch(1, 1, [7], [b"\0\0", b"\0\0\0\0", b"", b"x"]))
-    )
-    dumped = state.dump()
-    size = int.from_bytes(dumped[:4], "big")
-    head = json.loads(dumped[4 : 4 + size])
-    omitted_bytes = 8 * sum(head["columns"][columns:])
-    keys = {"seen": [10, None, [["a", 5]]], "through": [["x", 10, 7, [["b", 5]]]]}
-    old = {**head, **keys, "version": version, "columns": head["columns"][:columns]}
-    del old["moved"]
-    text = json.dumps(old).encode()
-    loaded = QueueState.load(
-        len(text).to_bytes(4, "big") + text + dumped[4 + size : len(dumped) - omitted_bytes]
-    )
-    assert loaded.locate(0) == state.locate(0)
-    assert (len(loaded.journals), len(loaded.moved)) == (0, 0)
-    assert len(loaded.keys.to_ints()) == 1 + 2 * (2 + 3)
-    unknown = json.dumps({**head, "version": 9}).encode()
-    with pytest.raises(ValueError, match="version 9; this release supports versions 1 to 4"):
+@pytest.mark.parametrize("version", [3, 5])
+def test_snapshot_of_another_version_is_rejected(version: int) -> None:
+    unknown = json.dumps({"version": version}).encode()
+    with pytest.raises(ValueError, match=f"version {version}; this release supports version 4"):
         QueueState.load(len(unknown).to_bytes(4, "big") + unknown)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -100,23 +98,6 @@ def test_priority_index_tracks_unsettled_messages(
         first, end = index.find(priority, 5, len(model))
         assert first == max(model.find(priority, 5), 0) or first == end == len(model)
         assert set(model[first:end]) <= {priority}
-
-
-def test_a_snapshot_of_version_3_is_read() -> None:
-    state = open_state(x_max_priority=5)
-    publish(state, *priorities(0, 3, 5, 3))
-    state.apply(state.applied + 1, entries.encode_settle(entries.SettleOutcome.ACK, [(2, 3)]))
-    data = state.dump()
-    size = int.from_bytes(data[:4], "big")
-    head = json.loads(data[4 : 4 + size])
-    del head["priorities"], head["logged"]
-    columns = 8 * (head["columns"].pop() + head["columns"].pop())
-    head |= {"version": 3, "seen": None, "through": [], "lanes": [[0, 1], [], [], [1, 2, 3, 4], [], [2, 3]]}
-    text = json.dumps(head).encode()
-    old = len(text).to_bytes(4, "big") + text + data[4 + size : len(data) - columns]
-    loaded = QueueState.load(old)
-    loaded.log = state.log  # version 3 snapshots do not include this
-    assert loaded.dump() == data
 
 
 def test_highest_priority_is_first_and_requeued_message_keeps_priority() -> None:

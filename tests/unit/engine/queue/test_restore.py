@@ -75,7 +75,7 @@ def test_each_message_records_its_origin() -> None:
 
 
 def test_marked_message_bypasses_deduplication() -> None:
-    headers = {"x-deduplication-header": "a", "x-deduplication-window": "10,0", "b": 1}
+    headers = {"x-deduplication-header": "a", "b": 1}
     source = block(0, (encode_header(BasicProperties(headers=headers), 1), b"a"))
     assert header_of(build_restored_batch([source], ORIGIN, 1, "m").data) == {
         "b": 1,

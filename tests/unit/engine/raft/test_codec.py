@@ -48,7 +48,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
     st.builds(HeartbeatResponse, number, number, number),
     st.builds(ClaimsRequest, number),
     st.builds(Heartbeat, number, st.integers(1, (1 << 64) - 1), number, triples),
-    st.builds(CommitNotice, number, number, number, number, number),
+    st.builds(CommitNotice, number, number, number),
     st.builds(Claims, number, triples),
     st.builds(
         lambda group, prev, items: AppendEntries(group, 5, prev, 4, 3, 2, entries(group, prev + 1, items)),

@@ -151,7 +151,7 @@ def test_lost_heartbeat_responses_restore_the_full_timeout() -> None:
     assert [cluster[node].multi.leader_of(1) for node in (2, 3)] == [1, None]
 
 
-@pytest.mark.parametrize("next_flag", [0, SHORT_TIMEOUT_FLAG], ids=["earlier release", "punctual again"])
+@pytest.mark.parametrize("next_flag", [0, SHORT_TIMEOUT_FLAG], ids=["still late", "punctual again"])
 def test_heartbeat_without_the_flag_grants_the_full_timeout(next_flag: int) -> None:
     cluster = Cluster()
     cluster.elect(1)

@@ -80,6 +80,6 @@ def test_commit_notice_from_a_failed_leader_does_not_prevent_an_election() -> No
     cluster.isolate(1)
     for node in (2, 3):
         cluster[node].multi.link_down(1, cluster.now)
-        cluster[node].multi.receive(1, CommitNotice(1, 5, 1, cluster[1].boot, 0), cluster.now)
+        cluster[node].multi.receive(1, CommitNotice(1, 5, 1), cluster.now)
     cluster.run(2)
     assert any(cluster[node].multi.is_leader(1) for node in (2, 3))

@@ -7,8 +7,6 @@ from collections import Counter
 import pytest
 
 from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT
 from brokers.engine.core.routing.router import route, static_route
 from brokers.engine.core.routing.tracing import Via, trace
 from brokers.engine.management.definitions import export
@@ -20,7 +18,6 @@ KEYS = [f"key-{number}" for number in range(900)]
 
 def declare(cluster: Cluster, type_: str, homes: dict[str, int], **arguments: object) -> None:
     """Declare the exchange ``x``, and bind a transient queue on each of the given nodes."""
-    cluster.commit(commands.raise_format(RABBITMQ_4_FORMAT))
     cluster.client().ok(m.ExchangeDeclare("x", type_, durable=True, arguments=arguments))
     for queue, node in homes.items():
         cluster.client(node=node).ok(m.QueueDeclare(queue))
@@ -30,13 +27,6 @@ def declare(cluster: Cluster, type_: str, homes: dict[str, int], **arguments: ob
 def choices(cluster: Cluster, node: int | None = None) -> list[str]:
     vhost = cluster.metadata.state.vhosts["/"]
     return ["+".join(queue.name for queue in route(vhost, "x", key, dict, node=node)) for key in KEYS]
-
-
-@pytest.mark.parametrize("type_", TYPES)
-def test_types_are_refused_while_older_nodes_may_run(client: Client, type_: str) -> None:
-    delayed = m.ExchangeDeclare("x", "x-delayed-message", arguments={"x-delayed-type": type_})
-    for method in (m.ExchangeDeclare("x", type_), delayed):
-        assert "needs cluster format 9" in client.refused(method)
 
 
 @pytest.mark.parametrize("type_", TYPES)

@@ -20,7 +20,7 @@ ROUTE = b"\x00\x01q"
 
 
 class UnvalidatedQueue(Queue):
-    """A queue with arbitrary arguments, including invalid ones that an older version accepted."""
+    """A queue with arbitrary arguments, including invalid ones."""
 
     def __init__(self, arguments: dict[str, object], policy: dict[str, object]) -> None:
         rule = exchange_rule("", DEDUPLICATION, arguments)

@@ -50,6 +50,8 @@ REQUESTS: dict[str, m.Message] = {
 @pytest.mark.parametrize("what", REQUESTS)
 def test_no_request_is_served_before_leadership_is_confirmed(what: str) -> None:
     world, leader = queue_with_leader()
+    if what in ("purge", "delete"):
+        leader.receive(2, m.Prepare(GROUP, 1))
     leader.receive(2, REQUESTS[what])
     for _ in range(3):
         leader.pump(suspicion_count=1)

@@ -15,7 +15,6 @@ from brokers.engine.core.metadata.policies import Policy, check_policy
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.deduplication import (
     DEDUPLICATION,
-    LEGACY_WINDOW_FLAG,
     MAX_WINDOW_KEYS,
     MAX_WINDOWS,
     DeduplicationCache,
@@ -24,12 +23,11 @@ from brokers.engine.core.queue.deduplication import (
 )
 from brokers.engine.core.queue.entries import DeduplicationKey
 from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
-KEY_HEADER, WINDOW_HEADER = "x-deduplication-header", "x-deduplication-window"
+KEY_HEADER = "x-deduplication-header"
 
 
 def batch(serial: int, exchange: str, *headers: dict[str, Any], flags: int = HEADERS) -> bytes:
@@ -161,24 +159,6 @@ def test_client_cannot_forge_the_deduplication_window_header(window: str, dedupl
     queue = KeyedQueue(message_deduplication=deduplicates)
     assert queue.send("a", "b", x_deduplication_window=window) == 2
     assert queue.send("a", x_deduplication_window=window) == 3 - deduplicates
-
-
-@given(st.text() | st.sampled_from(["0,0", "²,0", f"{2**63},{2**64 - 1}", "9" * 5000 + ",1"]))
-def test_entries_without_keys_apply_regardless_of_window_header(window: str) -> None:
-    state = QueueState.from_arguments({DEDUPLICATION: True})
-    headers = (
-        {KEY_HEADER: "a", WINDOW_HEADER: window},
-        {KEY_HEADER: "b", WINDOW_HEADER: window},
-        {KEY_HEADER: "a"},
-    )
-    flags = HEADERS | LEGACY_WINDOW_FLAG
-    state.apply(1, entries.encode_publish(5, batch(1, "x", *headers, flags=flags)))
-    assert state.messages == 2
-    copy = QueueState.load(state.dump())
-    assert copy.dump() == state.dump()
-    for replica in (state, copy):
-        replica.apply(2, entries.encode_publish(6, batch(2, "x", {KEY_HEADER: "b"})))
-        assert replica.messages == 2
 
 
 def test_known_keys_are_bounded() -> None:

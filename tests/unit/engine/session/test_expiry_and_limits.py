@@ -55,6 +55,11 @@ class Queue:
         self.reads += 1
         return EntryMessages(self.log[index])
 
+    def request(self, message: m.Query | m.Close) -> None:
+        """Announce a purge or a deletion, and send it."""
+        self.leader.receive(NODE, m.Prepare(message.group, message.request))
+        self.leader.receive(NODE, message)
+
     def run_until_idle(self) -> None:
         for _ in range(100):
             has_more = self.leader.pump(self.now)
@@ -500,7 +505,7 @@ def test_a_new_byte_limit_drops_by_the_real_size(has_new_leader: bool, is_slow: 
     queue.publish(b"123")
     assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 28)
 
-    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
     queue.publish(*[b"12345"] * 7)
     assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (6, 30)
@@ -526,7 +531,7 @@ def test_a_message_that_is_requeued_during_a_purge_causes_no_drop() -> None:
     queue.leader.receive(NODE, m.Detach(1, 1, False))
     queue.publish(*[b"12345"] * 7)
     queue.leader.dispatcher.is_out_of_time = lambda: True
-    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.request(m.Query(1, 1, True))
     while not queue.leader.dispatcher.settling:
         queue.leader.pump(queue.now)
     queue.settle(REQUEUE, 0)
@@ -556,7 +561,7 @@ def test_byte_counts_stay_exact_through_all_message_outcomes() -> None:
     assert queue.leader.dispatcher.ready_bytes == 55 - 1 - 2
     queue.confirm_dead_letters(queue.take_dead_letters())
     assert (queue.state.bytes, queue.leader.dispatcher.ready_bytes) == (52, 52)
-    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
     assert (queue.state.bytes, queue.leader.dispatcher.ready_bytes) == (0, 0)
     queue.publish(b"12345")
@@ -720,7 +725,7 @@ def test_purge_keeps_messages_waiting_for_a_retry(retrying: Queue) -> None:
     queue.settle(ACK, 1)
     queue.publish(b"c")
     queue.settle(ACK, 2)
-    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
     assert queue.state.messages == 1
     queue.wait(100)
@@ -837,13 +842,23 @@ def test_failover_marks_only_a_few_messages_as_redelivered() -> None:
     assert 0 < sum(len(ends) for _, redelivered, ends, _ in pieces if redelivered) < 100
 
 
+@pytest.mark.parametrize("message", [m.Query(1, 9, True), m.Close(1, 9, False, EmptyCheck.NONE)])
+def test_unannounced_purge_or_delete_must_be_sent_again(message: m.Message) -> None:
+    queue = Queue()
+    queue.publish(b"x")
+    queue.leader.receive(NODE, message)
+    queue.run_until_idle()
+    assert (queue.ready, queue.state.closed) == (1, "")
+    assert m.Prepared(1, 9, 1) in queue.outbox
+
+
 def test_delete_reports_the_message_count() -> None:
     queue = Queue()
     queue.publish(*[b"x"] * 5)
     queue.consume(credit=1)
     queue.leader.receive(NODE, m.Settle(1, 1, 1, ACK, [(0, 1)]))
     queue.leader.receive(NODE, m.Detach(1, 1, True))
-    queue.leader.receive(NODE, m.Close(1, 9, True, EmptyCheck.NONE))
+    queue.request(m.Close(1, 9, True, EmptyCheck.NONE))
     queue.run_until_idle()  # no time passes
     assert m.QueryResponse(1, 9, 4, 0) in queue.outbox
 
@@ -852,7 +867,7 @@ def test_delete_reports_the_message_count() -> None:
 
 
 def request_delete(queue: Queue, check: EmptyCheck) -> None:
-    queue.leader.receive(NODE, m.Close(1, 9, False, check))
+    queue.request(m.Close(1, 9, False, check))
     queue.run_until_idle()
 
 

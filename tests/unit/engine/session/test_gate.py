@@ -217,7 +217,7 @@ def test_unusable_credit_does_not_raise_the_max_length(overflow: str) -> None:
 
 def test_paused_queue_can_be_purged() -> None:
     queue = filled(3, delivery_paused=True)
-    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.request(m.Query(1, 1, True))
     queue.run_until_idle()
     assert queue.state.messages == 0
 

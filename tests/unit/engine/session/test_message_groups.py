@@ -353,7 +353,7 @@ class GroupsModel(RuleBasedStateMachine):
 
     @rule()
     def purge(self) -> None:
-        self.queue.leader.receive(NODE, m.Query(1, 1, True))
+        self.queue.request(m.Query(1, 1, True))
         self.queue.run_until_idle()
 
     @invariant()

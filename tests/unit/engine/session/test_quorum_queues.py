@@ -204,15 +204,6 @@ def test_replaying_the_log_restores_the_priorities() -> None:
     assert list(replica.priorities.split_by_priority(0, 3)) == [(0, 0, 2), (1, 2, 3)]
 
 
-def test_no_new_entries_are_written_while_older_nodes_are_in_the_cluster() -> None:
-    queue = quorum(**RETRY)
-    queue.leader.limits.configure(queue.settings.for_older_replicas())
-    publish(queue, "n1 h1")
-    queue.settle(REQUEUE, get(queue)[0])
-    assert (queue.state.priorities, queue.state.retries) == (None, {})
-    assert drain(queue) == "n1 h1"
-
-
 # Delayed retry
 
 

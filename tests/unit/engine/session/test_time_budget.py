@@ -117,7 +117,7 @@ def test_purge_runs_incrementally_and_keeps_later_messages() -> None:
     queue.settle(ACK, *range(1, 100, 2))
     queue.leader.receive(NODE, m.Detach(1, 1, True))
     queue.run_until_idle()
-    queue.leader.receive(NODE, m.Query(1, 7, True))
+    queue.request(m.Query(1, 7, True))
     queue.leader.pump(queue.now)
     assert queue.ready == 49
     queue.publish(b"later")

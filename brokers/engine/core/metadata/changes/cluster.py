@@ -21,14 +21,13 @@ from brokers.engine.core.metadata.commands import Command
 from brokers.engine.core.metadata.events import (
     DefinitionsChanged,
     Event,
-    FormatRaised,
     NodeChanged,
     NodeRemoved,
     Reason,
     UserChanged,
 )
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT, MetadataState
-from brokers.engine.core.metadata.topology import DEFAULT_VHOST, Drain, NodeInfo, Permission, User
+from brokers.engine.core.metadata.state import MetadataState
+from brokers.engine.core.metadata.topology import Drain, NodeInfo, Permission, User
 
 MAX_NODE_ID = 65535
 DRAIN_STATES: tuple[Drain, ...] = get_args(Drain)
@@ -39,10 +38,10 @@ def bootstrap(state: MetadataState, command: Command) -> tuple[object, list[Even
     cluster, user = get_str(command, "cluster"), get_str(command, "user")
     password_hash = get_str(command, "password_hash")
     nodes = command.get("nodes")
-    if not cluster or not (user or "access" in command) or not isinstance(nodes, list):
-        raise ValueError("bootstrap requires a cluster ID, a user and a list of nodes")
-    vhost, tags, permission = _parse_default_access(command.get("access"))
-    first_format = get_int(command, "format") if "format" in command else RABBITMQ_4_FORMAT
+    if not cluster or not isinstance(nodes, list):
+        raise ValueError("bootstrap requires a cluster ID and a list of nodes")
+    vhost, tags, format_ = get_str(command, "vhost"), get_strs(command, "tags"), get_int(command, "format")
+    permission = Permission(*(get_str(command, key) for key in ("configure", "write", "read")))
     if state.cluster:
         if state.cluster != cluster:
             raise errors.precondition_failed(
@@ -53,9 +52,7 @@ def bootstrap(state: MetadataState, command: Command) -> tuple[object, list[Even
     if len({info.id for info in infos}) != len(infos):
         raise ValueError(f"duplicate node IDs: {sorted(info.id for info in infos)}")
 
-    state.cluster, state.default_vhost = cluster, vhost
-    if "access" in command:
-        state.format = max(state.format, first_format)
+    state.cluster, state.default_vhost, state.format = cluster, vhost, format_
     events = create_vhost(state, vhost)
     if user:
         state.users[user] = User(user, password_hash, tags)
@@ -68,18 +65,8 @@ def bootstrap(state: MetadataState, command: Command) -> tuple[object, list[Even
 
 def raise_format(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
     """Raise the cluster's data and protocol version. Nodes that do not support it can no longer rejoin."""
-    before, state.format = state.format, max(state.format, get_int(command, "format"))
-    return None, [FormatRaised()] if state.format > before else []
-
-
-def _parse_default_access(access: object) -> tuple[str, tuple[str, ...], Permission]:
-    """Return the first vhost, and the tags and the permission of the first user."""
-    if access is None:
-        return DEFAULT_VHOST, ("administrator",), Permission(".*", ".*", ".*")
-    if not isinstance(access, dict):
-        raise ValueError(f"the default access must be an object, not {access!r}")
-    permission = Permission(*(get_str(access, key) for key in ("configure", "write", "read")))
-    return get_str(access, "vhost"), get_strs(access, "tags"), permission
+    state.format = max(state.format, get_int(command, "format"))
+    return None, []
 
 
 def _parse_initial_node(node: object) -> NodeInfo:

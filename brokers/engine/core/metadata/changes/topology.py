@@ -25,9 +25,8 @@ from brokers.engine.core.metadata.equivalence import (
 from brokers.engine.core.metadata.events import DefinitionsChanged, Event, Reason
 from brokers.engine.core.metadata.placement import choose_replicas
 from brokers.engine.core.metadata.policies import MAX_QUEUES
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT, TRAFFIC_CONTROL_FORMAT, MetadataState
+from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, Binding, Exchange, QueueInfo, ResourceKind
-from brokers.engine.core.queue.arguments import DELAYED_RETRY_ARGUMENTS, TRAFFIC_CONTROL_ARGUMENTS
 from brokers.engine.core.routing.delayed import DELAYED_MESSAGE
 
 
@@ -149,18 +148,8 @@ def declare_queue(state: MetadataState, command: Command) -> tuple[object, list[
     )
     existing = state.vhost(requested.vhost).queues.get(requested.name)
     if existing is not None:
-        # Older nodes do not know these arguments, and all replicas must reach the same result.
-        ignored = [
-            *(DELAYED_RETRY_ARGUMENTS if state.format < RABBITMQ_4_FORMAT else ()),
-            *(TRAFFIC_CONTROL_ARGUMENTS if state.format < TRAFFIC_CONTROL_FORMAT else ()),
-        ]
         check_queue_equivalent(
-            existing,
-            requested.durable,
-            requested.auto_delete,
-            requested.exclusive,
-            requested.arguments,
-            ignored,
+            existing, requested.durable, requested.auto_delete, requested.exclusive, requested.arguments
         )
         return {"created": False, "group": existing.group}, []
     limit = state.vhosts[requested.vhost].limits.get(MAX_QUEUES, -1)

@@ -33,7 +33,6 @@ from brokers.engine.core.metadata.handlers.names import (
 )
 from brokers.engine.core.metadata.placement import group_size, requested_group_size
 from brokers.engine.core.metadata.policies import ALTERNATE_EXCHANGE
-from brokers.engine.core.metadata.state import RABBITMQ_4_FORMAT
 from brokers.engine.core.metadata.state_machine import Metadata, Result
 from brokers.engine.core.metadata.topology import (
     CONSOLE_VHOST,
@@ -56,7 +55,6 @@ from brokers.engine.core.queue.empty_check import EmptyCheck
 from brokers.engine.core.routing.consistent_hash import CONSISTENT_HASH, check_hash_arguments, check_weight
 from brokers.engine.core.routing.delayed import DELAYED_MESSAGE, check_delayed_arguments
 from brokers.engine.core.routing.local_random import LOCAL_RANDOM, check_local_random_binding
-from brokers.engine.core.routing.modulus_hash import MODULUS_HASH
 from brokers.engine.core.routing.tables import TABLES, X_MATCH, X_MATCH_MODES, routing_type
 from brokers.engine.core.routing.topic import check_binding_key
 
@@ -208,8 +206,6 @@ def purge_queue(metadata: Metadata, context: Context, method: m.QueuePurge) -> D
 
 MAX_EXCHANGES = 100_000
 """Maximum exchanges per vhost, because every node holds all of them in memory."""
-RABBITMQ_4_TYPES = (LOCAL_RANDOM, MODULUS_HASH)
-"""The exchange types that need ``RABBITMQ_4_FORMAT``. Older nodes would drop their messages as unroutable."""
 
 
 def declare_exchange(metadata: Metadata, context: Context, method: m.ExchangeDeclare) -> Decision:
@@ -259,14 +255,8 @@ def declare_exchange(metadata: Metadata, context: Context, method: m.ExchangeDec
     is_delayed = method.type == DELAYED_MESSAGE
     if is_delayed:
         check_delayed_arguments(method.arguments, TABLES)
-    type_ = routing_type(exchange)
-    if type_ == CONSISTENT_HASH:
+    if routing_type(exchange) == CONSISTENT_HASH:
         check_hash_arguments(method.arguments)
-    if type_ in RABBITMQ_4_TYPES and metadata.state.format < RABBITMQ_4_FORMAT:
-        raise errors.precondition_failed(
-            f"exchange type '{type_}' needs cluster format {RABBITMQ_4_FORMAT}, and the cluster has "
-            f"{metadata.state.format}; upgrade and start all nodes, then try again"
-        )
     if is_delayed:
         size = group_size(None, len(metadata.state.nodes))
         command = commands.declare_exchange(exchange, size, context.live_nodes(), context.node)
