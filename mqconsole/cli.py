@@ -16,7 +16,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from brokers.engine import __version__
+from brokers.engine import __version__, secret_files
+from brokers.environment import ConfigError
 from brokers.management import lifecycle
 from mqconsole import paths
 from mqconsole.container.process import adapt_to_container
@@ -147,20 +148,13 @@ def prepare_environment(command_line: Sequence[str] = ()) -> None:
     if system != "linux":
         _fail(f"this program runs only on Linux, not on {system}. Use a Linux container or virtual machine.")
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
-    _read_secret_files()
-    paths.make_paths_absolute(os.environ)
-    os.environ["MQ_HOME"] = str(paths.data_dir())
-    _apply_rabbitmq_conf(command_line)
-
-
-def _read_secret_files() -> None:
-    from brokers.engine import secret_files
-    from brokers.engine.config import ConfigError
-
     try:
         secret_files.apply()
     except ConfigError as error:
         _fail(f"invalid configuration: {error}")
+    paths.make_paths_absolute(os.environ)
+    os.environ["MQ_HOME"] = str(paths.data_dir())
+    _apply_rabbitmq_conf(command_line)
 
 
 def _apply_rabbitmq_conf(command_line: Sequence[str]) -> None:
@@ -230,7 +224,7 @@ def _run_with_django(subcommand: Subcommand, arguments: list[str]) -> None:
         if (subcommand.needs_database or is_demo_action) and HELP_OPTIONS.isdisjoint(arguments):
             _require_database_file()
         command.run_from_argv([PROGRAM, subcommand.name, *arguments])
-    except ImproperlyConfigured as error:
+    except (ConfigError, ImproperlyConfigured) as error:
         _fail(f"invalid configuration: {error}")
     except (OperationalError, ProgrammingError):
         if problem := _diagnose_database():

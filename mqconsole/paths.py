@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+from brokers.environment import VARIABLES, env
+from brokers.environment.variable import PATH
 from mqconsole.container import volume
 
 _PACKAGE_DIR: Final = Path(__file__).resolve().parent
@@ -28,19 +30,8 @@ RUNBOOKS_DIR: Final = _RESOURCES_DIR / "docs" / "runbooks"
 UPLOT_DIR: Final = _RESOURCES_DIR / "assets" / "node_modules" / "uplot" / "dist"
 
 PATH_VARIABLES: Final = (
-    "MQ_HOME",
-    "MQ_BACKUPS",
-    "MQ_CONFIG_DIR",
-    "MQ_DEFINITIONS",
-    "MQ_OAUTH_CA",
-    "MQ_STATIC_ROOT",
-    "MQ_TLS_CA",
-    "MQ_TLS_CERT",
-    "MQ_TLS_KEY",
-    "AWS_CA_BUNDLE",
-    "AWS_CONFIG_FILE",
-    "AWS_SHARED_CREDENTIALS_FILE",
-    "SSL_CERT_FILE",
+    *(name for name, variable in VARIABLES.items() if variable.kind is PATH),
+    *("AWS_CA_BUNDLE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "SSL_CERT_FILE"),
 )
 _SQLITE_PREFIX: Final = "sqlite:///"
 
@@ -52,8 +43,8 @@ def data_dir() -> Path:
 
 def unresolved_data_dir() -> Path:
     """Return ``data_dir`` without following symbolic links."""
-    if configured := os.environ.get("MQ_HOME"):
-        is_image_default = volume.is_container() and Path(configured) == volume.DEFAULT_HOME
+    if configured := env.MQ_HOME:
+        is_image_default = env.MQ_CONTAINER and Path(configured) == volume.DEFAULT_HOME
         return (volume.locate_home() if is_image_default else Path(configured).expanduser()).absolute()
     if IS_CHECKOUT:
         return SOURCE_ROOT / "var"

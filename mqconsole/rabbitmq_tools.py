@@ -9,15 +9,15 @@ import sys
 from pathlib import Path
 
 from brokers.ctl.main import run
+from brokers.environment import env
 from mqconsole import paths
 from mqconsole.container import stop
 from mqconsole.container.process import adapt_to_container
-from mqconsole.container.volume import is_container
 
 
 def main() -> int:
     """Run the tool under whose name this process was started, and return its exit code."""
     adapt_to_container()
-    if is_container():
+    if env.MQ_CONTAINER:
         stop.register_commands()
     return run(Path(sys.argv[0]).name, sys.argv[1:], paths.data_dir())

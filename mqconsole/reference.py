@@ -6,13 +6,18 @@ Each generator yields lines of Markdown. The hook in ``docs/hooks.py`` inserts t
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
 from argparse import ArgumentParser, _SubParsersAction
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from brokers.engine.rabbitmq_conf.supported import RULES
 from brokers.engine.rabbitmq_conf.unsupported import UNSUPPORTED
+from brokers.environment import VARIABLES, Environment
+from brokers.environment.variable import Section
 from brokers.http_api.prometheus import nodes
 from brokers.http_api.prometheus.clients import CHANNEL_FAMILIES, CONNECTION_FAMILIES
 from brokers.http_api.prometheus.exposition import (
@@ -109,7 +114,7 @@ def generate_supported_keys() -> Iterator[str]:
             (
                 _code_list(rule.keys),
                 f"`{rule.variable}`",
-                rule.default and f"`{rule.default}`",
+                _format_default(rule.variable),
                 rule.condition.description if rule.condition else "",
             )
             for rule in RULES
@@ -131,6 +136,25 @@ def generate_unsupported_keys() -> Iterator[str]:
             for row in UNSUPPORTED
         ),
     )
+
+
+def generate_settings(section: type[Section]) -> Iterator[str]:
+    """Yield a table of a section's environment variables. Each docstring describes the variables above it."""
+    rows, description = [], ""
+    [definition] = ast.parse(inspect.getsource(section)).body
+    for statement in reversed(list(ast.iter_child_nodes(definition))):
+        match statement:
+            case ast.Expr(ast.Constant(str(docstring))):
+                description = docstring
+            case ast.Assign([ast.Name(name)]):
+                accepted = VARIABLES[name].kind.accepted
+                rows.append((f"`{name}`", _format_default(name) or "none", accepted, description))
+    yield from _table(("Variable", "Default", "Value", "Description"), reversed(rows))
+
+
+def _format_default(name: str) -> str:
+    variable = VARIABLES[name]
+    return variable.unset or (variable.default_text and f"`{variable.default_text}`")
 
 
 def _code_list(items: Iterable[str]) -> str:
@@ -328,5 +352,6 @@ SECTIONS: Final[Mapping[str, Callable[[], Iterable[str]]]] = {
     "prometheus-metrics": generate_prometheus_metrics,
     "rabbitmq-conf-supported": generate_supported_keys,
     "rabbitmq-conf-unsupported": generate_unsupported_keys,
+    **{f"settings-{s.__name__.lower()}": partial(generate_settings, s) for s in Environment.__bases__},
     "stored-metrics": generate_stored_metrics,
 }

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import os
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -13,14 +11,17 @@ import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
 
 from brokers.engine import rabbitmq_conf, secret_files
-from brokers.engine.config import ConfigError
+from brokers.engine.config import DEFAULT_AMQP_PORT
+from brokers.environment import ConfigError, Environment
+from brokers.environment.variable import MailServer
 from brokers.supervisor import private_files
-from mqconsole import environment, paths
-from mqconsole.container import volume
+from mqconsole import paths
+
+env = Environment(error=ImproperlyConfigured)
 
 BASE_DIR = paths.SOURCE_ROOT
 IS_CHECKOUT = paths.IS_CHECKOUT
-IS_CONTAINER = volume.is_container()
+IS_CONTAINER = env.MQ_CONTAINER
 RUNBOOKS_DIR = paths.RUNBOOKS_DIR
 MQ_HOME = paths.data_dir()
 try:
@@ -30,44 +31,41 @@ except ConfigError as error:
 # For Daphne and Celery. The commands that start the broker report the warnings and errors.
 rabbitmq_conf.apply(MQ_HOME)
 
-MQ_AMQP_PORT = environment.get_int("MQ_AMQP_PORT", 5672, 1, 65535)
-MQ_HTTP_PORT = environment.get_int("MQ_HTTP_PORT", 8000, 1, 65535)
-MQ_NODES = environment.get_int("MQ_NODES", 3, 1, 99)
-MQ_BACKUPS = os.environ.get("MQ_BACKUPS") or str(MQ_HOME / "backups")
-MQ_HTTPS = environment.get_bool("MQ_HTTPS")
+MQ_BACKUPS = env.MQ_BACKUPS or str(MQ_HOME / "backups")
+_ = env.MQ_BACKUP_S3_PATH_STYLE  # Read when a store is opened, but an invalid value must stop the startup.
+MQ_HTTPS = env.MQ_HTTPS
 
-DEBUG = environment.get_bool("MQ_DEBUG")
+DEBUG = env.MQ_DEBUG
 try:
     # Every process of the console loads the settings before it writes a file, however it was started.
     private_files.make_home_private(MQ_HOME)
-    SECRET_KEY = environment.get_or_create_secret("MQ_SECRET_KEY", MQ_HOME / "secret-key")
+    SECRET_KEY = env.MQ_SECRET_KEY or private_files.read_or_create_secret(MQ_HOME / "secret-key")
 except OSError as error:
     raise ImproperlyConfigured(
         f"Cannot use the data directory {MQ_HOME}: {error.strerror}. Set MQ_HOME to a writable directory."
     ) from error
 
-ALLOWED_HOSTS = environment.get_list("MQ_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]")
+ALLOWED_HOSTS = list(env.MQ_ALLOWED_HOSTS)
 # "*" is safe for sessions: cookies belong to a host name, the CSRF and WebSocket checks compare Origin with Host,
 # and links in notifications use MQ_BASE_URL.
 _allows_any_host = "*" in ALLOWED_HOSTS
-CSRF_TRUSTED_ORIGINS = environment.get_list("MQ_TRUSTED_ORIGINS")
-SECRET_KEY_FALLBACKS = environment.get_list("MQ_OLD_SECRET_KEYS")
-MQ_TRUSTED_PROXIES = environment.get_networks("MQ_TRUSTED_PROXIES")
-MQ_OUTGOING_ALLOWED = environment.get_networks("MQ_OUTGOING_ALLOWED")
-MQ_SECOND_FACTOR_ROLES = environment.get_list("MQ_SECOND_FACTOR_ROLES")
+CSRF_TRUSTED_ORIGINS = list(env.MQ_TRUSTED_ORIGINS)
+SECRET_KEY_FALLBACKS = list(env.MQ_OLD_SECRET_KEYS)
+MQ_TRUSTED_PROXIES = list(env.MQ_TRUSTED_PROXIES)
+MQ_OUTGOING_ALLOWED = list(env.MQ_OUTGOING_ALLOWED)
+MQ_SECOND_FACTOR_ROLES = list(env.MQ_SECOND_FACTOR_ROLES)
 # The networks that may read /metrics without a token. Behind a local proxy, every client appears to be local.
 # With any host name allowed, so does a website that resolves its own name to loopback (DNS rebinding).
-MQ_METRICS_ALLOWED = environment.get_networks(
-    "MQ_METRICS_ALLOWED", "" if MQ_TRUSTED_PROXIES or _allows_any_host else "127.0.0.0/8, ::1/128"
-)
-MQ_METRICS_OBJECTS = environment.get_int("MQ_METRICS_OBJECTS", 2000, 0, 1_000_000)
-MQ_TRACE_URL = environment.get_url_template("MQ_TRACE_URL", "{trace_id}")
-MQ_API_RATE = environment.get_int("MQ_API_RATE", 600, 1, 1_000_000)
-MQ_API_FAILURES = environment.get_int("MQ_API_FAILURES", 20, 1, 1_000_000)
-MQ_HTTP_CONNECTIONS = environment.get_int("MQ_HTTP_CONNECTIONS", 300, 1, 1_000_000)
-MQ_CHECK_PERIOD = environment.get_int("MQ_CHECK_PERIOD", 5, 1, 3600)
-MQ_HEARTBEAT_URL = os.environ.get("MQ_HEARTBEAT_URL", "").strip()
-MQ_PROOF_SECONDS = environment.get_int("MQ_PROOF_SECONDS", 300, 10, 3600)
+_local_networks = () if MQ_TRUSTED_PROXIES or _allows_any_host else ("127.0.0.0/8", "::1/128")
+MQ_METRICS_ALLOWED = list(_local_networks if env.MQ_METRICS_ALLOWED is None else env.MQ_METRICS_ALLOWED)
+MQ_METRICS_OBJECTS = env.MQ_METRICS_OBJECTS
+MQ_TRACE_URL = env.MQ_TRACE_URL
+MQ_API_RATE = env.MQ_API_RATE
+API_FAILURES_PER_MINUTE = 20  # invalid tokens from one IP address
+MQ_HTTP_CONNECTIONS = env.MQ_HTTP_CONNECTIONS
+MQ_CHECK_PERIOD = env.MQ_CHECK_PERIOD
+MQ_HEARTBEAT_URL = env.MQ_HEARTBEAT_URL
+MQ_PROOF_SECONDS = env.MQ_PROOF_SECONDS
 
 INSTALLED_APPS = [
     "mqconsole",
@@ -151,7 +149,7 @@ TEMPLATES = [
 try:
     _database: dict[str, Any] = dict(
         dj_database_url.parse(
-            os.environ.get("DATABASE_URL") or f"sqlite:///{quote(str(MQ_HOME / 'console.sqlite3'))}",
+            env.DATABASE_URL or f"sqlite:///{quote(str(MQ_HOME / 'console.sqlite3'))}",
             # Under ASGI each request has its own thread, so a persistent connection would leak.
             conn_max_age=0,
         )
@@ -162,7 +160,7 @@ except ValueError as error:
         "DATABASE_URL is not a valid database URL. Write it as postgres://user:password@host/database, "
         "with special characters percent-encoded."
     ) from error
-if _password := os.environ.get("DATABASE_PASSWORD"):
+if _password := env.DATABASE_PASSWORD:
     if _database["ENGINE"] == "django.db.backends.sqlite3":
         raise ImproperlyConfigured(
             "DATABASE_PASSWORD is set, but the database is SQLite. Set DATABASE_URL to postgres://user@host/database."
@@ -194,7 +192,7 @@ elif _database["ENGINE"] == "django.db.backends.postgresql":
 DATABASES = {"default": _database}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-REDIS_URL = os.environ.get("REDIS_URL", "")
+REDIS_URL = env.REDIS_URL
 CHANNEL_LAYERS: dict[str, dict[str, Any]] = {
     "default": {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [REDIS_URL]}}
     if REDIS_URL
@@ -212,7 +210,7 @@ CACHES: dict[str, dict[str, Any]] = {
 
 AUTH_USER_MODEL = "people.User"
 AUTHENTICATION_BACKENDS = ["mqconsole.accounts.backends.RolesBackend"]
-MQ_BROKER_SIGN_IN = environment.get_bool("MQ_BROKER_SIGN_IN")
+MQ_BROKER_SIGN_IN = env.MQ_BROKER_SIGN_IN
 LOGIN_URL = "login"
 LOGIN_REDIRECT_URL = "home"
 LOGOUT_REDIRECT_URL = "login"
@@ -236,8 +234,8 @@ CSRF_FAILURE_VIEW = "mqconsole.ui.errors.csrf_failure"
 PASSWORD_RESET_TIMEOUT = 3600  # the lifetime of a one-time password link
 
 # See mqconsole.accounts.throttle.
-MQ_LOGIN_FAILURES = environment.get_int("MQ_LOGIN_FAILURES", 10, 3, 1000)
-MQ_LOGIN_PAUSE = timedelta(minutes=environment.get_int("MQ_LOGIN_PAUSE", 15, 1, 1440))
+MQ_LOGIN_FAILURES = env.MQ_LOGIN_FAILURES
+MQ_LOGIN_PAUSE = timedelta(minutes=env.MQ_LOGIN_PAUSE)
 DEVICE_COOKIE_NAME = "__Host-device" if MQ_HTTPS else "device"
 # allauth's own limit on wrong codes is counted per process, and a success resets it for the whole address.
 ACCOUNT_RATE_LIMITS = {"login_failed": None}
@@ -248,26 +246,26 @@ ACCOUNT_LOGIN_METHODS = {"username"}
 ACCOUNT_SIGNUP_FIELDS = ["username*", "password1*"]
 ACCOUNT_REAUTHENTICATION_TIMEOUT = MQ_PROOF_SECONDS
 
-# Single sign-on. MQ_OIDC_ROLES maps claim values to roles: "mq-ops=operator, mq-admins=admin".
-MQ_OIDC_URL = os.environ.get("MQ_OIDC_URL", "").strip()
-MQ_OIDC_NAME = os.environ.get("MQ_OIDC_NAME", "").strip() or "OpenID Connect"
-MQ_OIDC_CLAIM = os.environ.get("MQ_OIDC_CLAIM", "").strip() or "groups"
-MQ_OIDC_ROLES = environment.get_mapping("MQ_OIDC_ROLES")
-MQ_OIDC_CHECK_PERIOD = environment.get_int("MQ_OIDC_CHECK_PERIOD", 10, 1, 3600)
-MQ_OIDC_GRACE_PERIOD = environment.get_int("MQ_OIDC_GRACE_PERIOD", 900, 0, 86_400)
+# Single sign-on.
+MQ_OIDC_URL = env.MQ_OIDC_URL
+MQ_OIDC_NAME = env.MQ_OIDC_NAME
+MQ_OIDC_CLAIM = env.MQ_OIDC_CLAIM
+MQ_OIDC_ROLES = dict(env.MQ_OIDC_ROLES)
+MQ_OIDC_CHECK_PERIOD = env.MQ_OIDC_CHECK_PERIOD
+MQ_OIDC_GRACE_PERIOD = env.MQ_OIDC_GRACE_PERIOD
 SOCIALACCOUNT_REQUESTS_TIMEOUT = 5
 SOCIALACCOUNT_ADAPTER = "mqconsole.accounts.single_sign_on.SingleSignOnAdapter"
 SOCIALACCOUNT_LOGIN_ON_GET = True  # the Content Security Policy blocks forms that redirect off-site
 SOCIALACCOUNT_PROVIDERS: dict[str, dict[str, Any]] = {
     "openid_connect": {
         "OAUTH_PKCE_ENABLED": True,
-        "SCOPE": ["openid", "profile", "email", *environment.get_list("MQ_OIDC_SCOPES")],
+        "SCOPE": ["openid", "profile", "email", *env.MQ_OIDC_SCOPES],
         "APPS": [
             {
                 "provider_id": "sso",
                 "name": MQ_OIDC_NAME,
-                "client_id": os.environ.get("MQ_OIDC_CLIENT", ""),
-                "secret": os.environ.get("MQ_OIDC_SECRET", ""),
+                "client_id": env.MQ_OIDC_CLIENT,
+                "secret": env.MQ_OIDC_SECRET,
                 "settings": {"server_url": MQ_OIDC_URL},
             }
         ]
@@ -323,14 +321,14 @@ STATICFILES_FINDERS = [
 HAS_UPLOT = paths.UPLOT_DIR.is_dir()
 if HAS_UPLOT:  # without uPlot, charts fall back to server-side rendering
     STATICFILES_DIRS.append(("uplot", paths.UPLOT_DIR))
-STATIC_ROOT = os.environ.get("MQ_STATIC_ROOT") or None  # for an external web server; see collectstatic
+STATIC_ROOT = env.MQ_STATIC_ROOT  # for an external web server; see collectstatic
 FILE_UPLOAD_DIRECTORY_PERMISSIONS = 0o755  # Only collectstatic uses it: a web server must read its output.
 WHITENOISE_USE_FINDERS = True  # no collectstatic is needed before the first start
 WHITENOISE_ALLOW_ALL_ORIGINS = False
 
 # --- Celery ---
 
-CELERY_BROKER_URL = os.environ.get("MQ_CELERY_BROKER") or None  # None: the embedded cluster, see celery.py
+CELERY_BROKER_URL = env.MQ_CELERY_BROKER  # None: the embedded cluster, see celery.py
 # Remote control lets any client of the virtual host read the worker's settings, including secrets, or stop it.
 CELERY_WORKER_ENABLE_REMOTE_CONTROL = False
 CELERY_WORKER_SEND_TASK_EVENTS = False
@@ -383,30 +381,22 @@ CELERY_BEAT_SCHEDULE = {
 
 _host = next((name.lstrip(".") for name in ALLOWED_HOSTS if name != "*"), "localhost")
 # In the image, the console listens on loopback, and browsers reach it through the management port.
-_port = (
-    environment.get_int("MQ_MANAGEMENT_PORT", MQ_AMQP_PORT + 10_000, 0, 65535)
-    if _allows_any_host and os.environ.get("MQ_HTTP_HOST", "") in ("", "127.0.0.1")
-    else MQ_HTTP_PORT
-)
-MQ_BASE_URL = os.environ.get("MQ_BASE_URL") or (f"https://{_host}" if MQ_HTTPS else f"http://{_host}:{_port}")
-MQ_NOTIFICATIONS_A_MINUTE = environment.get_int("MQ_NOTIFICATIONS_A_MINUTE", 10, 1, 1000)
-_mail = environment.get_mail_server("MQ_SMTP_URL")
+_management_port = env.MQ_MANAGEMENT_PORT or (env.MQ_AMQP_PORT or DEFAULT_AMQP_PORT) + 10_000
+_port = _management_port if _allows_any_host and env.MQ_HTTP_HOST == "127.0.0.1" else env.MQ_HTTP_PORT
+MQ_BASE_URL = env.MQ_BASE_URL or (f"https://{_host}" if MQ_HTTPS else f"http://{_host}:{_port}")
+MQ_NOTIFICATIONS_A_MINUTE = env.MQ_NOTIFICATIONS_A_MINUTE
+_mail = env.MQ_SMTP_URL or MailServer()
 EMAIL_HOST = _mail.host
 EMAIL_PORT = _mail.port
 EMAIL_HOST_USER = _mail.user
 EMAIL_HOST_PASSWORD = _mail.password
-EMAIL_USE_TLS = _mail.starttls
-EMAIL_USE_SSL = _mail.tls
-EMAIL_TIMEOUT = environment.MAIL_TIMEOUT_S
-DEFAULT_FROM_EMAIL = os.environ.get("MQ_EMAIL_FROM") or f"mqconsole@{_host}"
+EMAIL_USE_TLS = _mail.scheme == "smtp"
+EMAIL_USE_SSL = _mail.scheme == "smtps"
+EMAIL_TIMEOUT = 10  # seconds for each step of an SMTP session
+DEFAULT_FROM_EMAIL = env.MQ_EMAIL_FROM or f"mqconsole@{_host}"
 SERVER_EMAIL = DEFAULT_FROM_EMAIL
 
 # --- Logging ---
-
-MQ_LOG_FORMAT = environment.get_choice("MQ_LOG_FORMAT", "line", ("line", "json"))
-_log_level = environment.get_choice(
-    "MQ_LOG_LEVEL", "info", [name.lower() for name in logging.getLevelNamesMapping()]
-)
 
 LOGGING = {
     "version": 1,
@@ -419,8 +409,8 @@ LOGGING = {
         },
         "json": {"()": "mqconsole.telemetry.logs.JsonFormatter"},
     },
-    "handlers": {"console": {"class": "logging.StreamHandler", "formatter": MQ_LOG_FORMAT}},
-    "root": {"handlers": ["console"], "level": _log_level.upper()},
+    "handlers": {"console": {"class": "logging.StreamHandler", "formatter": env.MQ_LOG_FORMAT}},
+    "root": {"handlers": ["console"], "level": env.MQ_LOG_LEVEL.upper()},
     "loggers": {
         "django.channels.server": {"level": "WARNING"},
         # Two lines per periodic task would flood the log. Failures are still logged.

@@ -25,6 +25,7 @@ from brokers.backups.manifest import ConsoleDatabase, Manifest
 from brokers.backups.parts import TARGET_PART_BYTES, get_file, put_file
 from brokers.backups.selection import Selection
 from brokers.backups.store import Store
+from brokers.environment import env
 from brokers.models import Cluster
 from brokers.utils.encrypted_fields import key_id
 from brokers.utils.translatable import gettext as _
@@ -76,7 +77,7 @@ def save(store: Store, keys: Keys, backup: str, progress: T) -> Generator[T, Non
                 parts.append(put_file(store, keys, backup, f"console/{number:06}.sqlite3.zst", data))
                 yield progress
     # A key from the environment is managed by the administrator, who may not want it stored anywhere else.
-    is_generated = not os.environ.get("MQ_SECRET_KEY")
+    is_generated = not env.MQ_SECRET_KEY
     key_file = (
         put_file(store, keys, backup, _SECRET_KEY_PATH, settings.SECRET_KEY.encode())
         if is_generated

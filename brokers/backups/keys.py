@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from django.conf import settings
 
 from brokers.backups.errors import BackupError
+from brokers.environment import env
 from brokers.utils.translatable import gettext as _
 
 KEY_ENV_VAR: Final = "MQ_BACKUP_KEY"
@@ -37,7 +38,7 @@ class Keys:
     @classmethod
     def load(cls) -> Self:
         """Derive this console's keys. Raises BackupError if ``MQ_BACKUP_KEY`` is too short."""
-        passphrase = os.environ.get(KEY_ENV_VAR, "")
+        passphrase = env.MQ_BACKUP_KEY
         if not passphrase:
             return cls._derive(settings.SECRET_KEY.encode(), with_encryption=False)
         if len(passphrase) < MIN_KEY_LENGTH:

@@ -7,13 +7,12 @@ Set ``MQ_BACKUP_S3_ENDPOINT`` for a store other than Amazon S3. Most of these re
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Any, Final
 
+from brokers.environment import env
+
 SCHEMES: Final = ("s3://", "s3a://")
-ENDPOINT_ENV_VAR: Final = "MQ_BACKUP_S3_ENDPOINT"
-PATH_STYLE_ENV_VAR: Final = "MQ_BACKUP_S3_PATH_STYLE"
 MULTIPART_CHUNK_BYTES: Final = 8 << 20
 """Files larger than two chunks are sent as a parallel multipart upload."""
 CONNECT_TIMEOUT_S: Final = 5
@@ -27,14 +26,11 @@ def storage_options(url: str) -> dict[str, Any]:
     """Return the fsspec storage options for ``url``."""
     if not url.startswith(SCHEMES):
         return {}
-    style = (
-        {"addressing_style": "path"} if os.environ.get(PATH_STYLE_ENV_VAR, "") in ("1", "true", "yes") else {}
-    )
     return {
-        "endpoint_url": os.environ.get(ENDPOINT_ENV_VAR) or None,
+        "endpoint_url": env.MQ_BACKUP_S3_ENDPOINT,
         "use_listings_cache": False,  # other processes write to the same bucket
         "config_kwargs": {
-            "s3": style,
+            "s3": {"addressing_style": "path"} if env.MQ_BACKUP_S3_PATH_STYLE else {},
             "connect_timeout": CONNECT_TIMEOUT_S,
             "read_timeout": READ_TIMEOUT_S,
             "retries": {"max_attempts": MAX_REQUEST_ATTEMPTS},

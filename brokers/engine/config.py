@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import hmac
 import json
-import os
-import re
 import secrets
 import stat
 import uuid
@@ -25,14 +23,13 @@ from brokers.engine import hosts, machine_keys
 from brokers.engine.credentials import Credential, Keyring, Rotation
 from brokers.engine.files import locked, write_atomically
 from brokers.engine.hosts import MAX_PORT
+from brokers.environment import MAX_NODES, env
+from brokers.environment import ConfigError as ConfigError
 
 DEFAULT_NODES = 3
 DEFAULT_AMQP_PORT = 5672
 LOOPBACK = hosts.LOOPBACK
-MAX_NODES = 9
-"""More nodes slow down every commit without making a single machine more fault tolerant."""
 SECRET_BYTES = 32
-ZONE_PATTERN = re.compile(r"[\w.-]{0,40}")
 RECOVERIES, INVITATIONS = "recoveries", "invitations"
 ROTATIONS, REMOVALS = "rotations", "removals"
 REPORT_KINDS = (RECOVERIES, INVITATIONS, ROTATIONS, REMOVALS)
@@ -42,10 +39,6 @@ _PEER_OFFSET = 20_000
 IMPORTED_DEFINITIONS = "imported-definitions"
 """The file that records the last import of ``MQ_DEFINITIONS``."""
 _INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS)
-
-
-class ConfigError(Exception):
-    """The cluster configuration is invalid. The message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -594,31 +587,14 @@ def normalize_host(host: str) -> str:
 
 def cluster_bind_addresses(host: str) -> tuple[str, ...]:
     """Return the IP addresses on which the machine ``host`` opens its cluster ports. Raises ``ConfigError``."""
-    entries = os.environ.get("MQ_CLUSTER_LISTEN", "").replace(",", " ").split()
-    if not entries or host == LOOPBACK:  # Without a host, the cluster port has no TLS.
+    if host == LOOPBACK or not env.MQ_CLUSTER_LISTEN:  # Without a host, the cluster port has no TLS.
         return hosts.default_bind_addresses(host)
-    try:
-        return hosts.with_loopback([ip_address(entry.strip("[]")) for entry in entries])
-    except ValueError:
-        raise ConfigError(
-            "MQ_CLUSTER_LISTEN must list IP addresses of this machine, such as 0.0.0.0,:: (all) or "
-            f"10.0.0.5, not {','.join(entries)!r}"
-        ) from None
+    return hosts.with_loopback(env.MQ_CLUSTER_LISTEN)
 
 
 def local_address(host: str) -> str:
     """Return the IP address by which processes on the machine ``host`` reach its cluster ports."""
     return host if cluster_bind_addresses(host) == (host,) else LOOPBACK
-
-
-def configured_zone() -> str | None:
-    """Return ``MQ_ZONE``, or None if it is unset (the zone stays unchanged). Raise ``ConfigError`` if invalid."""
-    zone = os.environ.get("MQ_ZONE")
-    if zone is not None and not ZONE_PATTERN.fullmatch(zone):
-        raise ConfigError(
-            f"MQ_ZONE must be up to 40 letters, digits, '-', '_' and '.', such as rack-1, not {zone!r}"
-        )
-    return zone
 
 
 def _certificate(home: Path, host: str) -> str:

@@ -4,20 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping
 
-from brokers.engine.safe_log import escape, shorten, shorten_traceback
+from brokers.engine.safe_log import LineFormatter, escape, shorten, shorten_traceback
+from brokers.environment import env
 
 _STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
-JSON = "json"
-"""The value of ``MQ_LOG_FORMAT`` that enables JSON logs."""
-
-
-def is_enabled() -> bool:
-    """Return whether ``MQ_LOG_FORMAT`` selects JSON."""
-    return os.environ.get("MQ_LOG_FORMAT", "").strip().lower() == JSON
 
 
 class JsonFormatter(logging.Formatter):
@@ -50,6 +43,13 @@ class JsonFormatter(logging.Formatter):
             if name not in _STANDARD_ATTRIBUTES and isinstance(value, str | int | float | bool):
                 fields.setdefault(name, value)
         return escape(json.dumps(fields, ensure_ascii=False, default=str), json.dumps)
+
+
+def create_formatter(program: str) -> logging.Formatter:
+    """Return the formatter that ``MQ_LOG_FORMAT`` selects for a process of the broker. Raises ``ConfigError``."""
+    if env.MQ_LOG_FORMAT == "json":
+        return JsonFormatter(program)
+    return LineFormatter(f"%(asctime)s {program} %(levelname)s %(name)s: %(message)s")
 
 
 def format_timestamp(seconds: float) -> str:

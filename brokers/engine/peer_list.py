@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from brokers.engine.config import MAX_NODES, ConfigError
+from brokers.engine.config import ConfigError
 from brokers.engine.hosts import MAX_PORT, canonical_host, host_and_port, is_ip_address
+from brokers.environment import MAX_NODES, Environment
 
 _ENTRY: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,5}))?")
 
@@ -39,22 +40,17 @@ class PeerList:
 
 def configured_peers(environment: Mapping[str, str] = os.environ) -> PeerList | None:
     """Return the peer list, or None if ``MQ_PEERS`` is unset. Raise ``ConfigError`` if it is invalid."""
-    entries = environment.get("MQ_PEERS", "").replace(",", " ").split()
-    size_text = environment.get("MQ_CLUSTER_SIZE", "").strip()
-    if not entries:
-        if size_text:
+    env = Environment(environment)
+    peers, size = tuple(map(_parse_peer, env.MQ_PEERS)), env.MQ_CLUSTER_SIZE
+    if not peers:
+        if size:
             raise ConfigError("MQ_CLUSTER_SIZE requires MQ_PEERS; set it to the DNS name of the machines")
         return None
-    peers = tuple(map(_parse_peer, entries))
     if repeated := [peer for peer in peers if peers.count(peer) > 1]:
         raise ConfigError(f"MQ_PEERS lists {repeated[0]} more than once; list each machine once")
     if len(peers) > MAX_NODES:
         raise ConfigError(f"MQ_PEERS lists {len(peers)} machines, but a cluster has at most {MAX_NODES}")
-    if not size_text:
-        return PeerList(peers, len(peers))
-    if size_text not in map(str, range(1, MAX_NODES + 1)):
-        raise ConfigError(f"MQ_CLUSTER_SIZE must be a number from 1 to {MAX_NODES}, not {size_text!r}")
-    size = int(size_text)
+    size = size or len(peers)
     if size != len(peers) and (len(peers) > 1 or is_ip_address(peers[0].host)):
         raise ConfigError(
             f"MQ_CLUSTER_SIZE is {size}, but MQ_PEERS lists {len(peers)}; list every machine, or one DNS "

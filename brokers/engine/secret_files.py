@@ -10,13 +10,12 @@ from collections.abc import MutableMapping
 from pathlib import Path
 from typing import Final
 
-from brokers.engine.config import ConfigError
+from brokers.environment import VARIABLES, ConfigError
 
-SECRET_VARIABLES: Final = (
-    *("MQ_SECRET_KEY", "MQ_OLD_SECRET_KEYS", "MQ_BACKUP_KEY", "MQ_ADMIN_PASSWORD", "MQ_DEFAULT_PASSWORD"),
-    *("MQ_OIDC_SECRET", "MQ_SMTP_URL", "MQ_HEARTBEAT_URL", "MQ_CELERY_BROKER"),
-    *("DATABASE_URL", "DATABASE_PASSWORD", "REDIS_URL"),
+SECRET_VARIABLES: Final = tuple(
+    name for name, variable in VARIABLES.items() if variable.is_secret and "_TLS_" not in name
 )
+"""All secrets except the passwords of TLS keys, which the broker's own processes need."""
 MAX_SECRET_BYTES: Final = 16 << 10
 
 

@@ -18,8 +18,9 @@ import uvloop
 
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.files import raise_open_file_limit
-from brokers.engine.json_log import JsonFormatter, is_enabled
-from brokers.engine.safe_log import LineFormatter, RateLimit
+from brokers.engine.json_log import create_formatter
+from brokers.engine.safe_log import RateLimit
+from brokers.environment import env
 from brokers.http_api import PROCESS_NAME
 from brokers.http_api.console.proxy import ConsoleProxy
 from brokers.http_api.console.upstream import ConsoleAddress
@@ -39,15 +40,15 @@ def main() -> int:
     parser.add_argument("--console-port", type=int, default=0, help="the port of this machine's console")
     options = parser.parse_args()
     os.nice(NICE_INCREMENT)  # Linux applies this to one thread, so it must precede the start of any other.
-    _configure_logging()
     raise_open_file_limit()
     local = ConsoleAddress(options.console_host, options.console_port) if options.console_port else None
     try:
+        _configure_logging()
         config = ClusterConfig.load(options.home)
         settings = Settings.parse(os.environ, config.host)
         address = (settings.console or local) if settings.serves_console else None
         is_local_only = address is not None and not settings.publishes(address)
-        console = ConsoleProxy(config.home, address, os.environ.get("MQ_BASE_URL", ""), is_local_only)
+        console = ConsoleProxy(config.home, address, env.MQ_BASE_URL, is_local_only)
         server = HttpServer(config, settings, console)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_serve(server))
@@ -59,8 +60,7 @@ def main() -> int:
 
 def _configure_logging() -> None:
     handler = logging.StreamHandler(sys.stderr)
-    line = LineFormatter(f"%(asctime)s {PROCESS_NAME} %(levelname)s %(name)s: %(message)s")
-    handler.setFormatter(JsonFormatter(PROCESS_NAME) if is_enabled() else line)
+    handler.setFormatter(create_formatter(PROCESS_NAME))
     handler.addFilter(RateLimit())  # Clients can cause most messages without credentials.
     logging.basicConfig(level=logging.INFO, handlers=[handler])
 

@@ -16,13 +16,13 @@ from starlette import requests, responses
 from starlette.types import Receive, Scope, Send
 
 from brokers.engine.control.protocol import ControlError
+from brokers.environment import DEFAULT_MAX_BODY_BYTES
 from brokers.http_api import dispatch
 from brokers.http_api.console.proxy import ConsoleProxy
 from brokers.http_api.errors import ApiError, bad_request, from_control_error, not_found
 from brokers.http_api.gateway import Gateway
 from brokers.http_api.login_queue import LoginQueue
 from brokers.http_api.messages import HttpRequest, Request, Response
-from brokers.http_api.server.settings import DEFAULT_MAX_BODY_BYTES
 
 ON_AUTHENTICATED: Final = "on_authenticated"
 """The key in the ASGI ``state`` of an optional function that is called when a request has been authenticated."""

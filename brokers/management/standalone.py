@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from brokers.engine.environment import optional_int_setting
+from brokers.environment import env
 
 
 class CommandError(Exception):
@@ -40,7 +40,7 @@ class StandaloneCommand:
     @property
     def home(self) -> Path:
         """The data directory, as resolved by ``mqconsole.cli.prepare_environment``."""
-        return Path(os.environ["MQ_HOME"])
+        return Path(env.MQ_HOME)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments, if it has any."""
@@ -67,8 +67,3 @@ class StandaloneCommand:
         except CommandError as error:
             print(f"CommandError: {error}", file=sys.stderr)
             raise SystemExit(error.returncode) from error
-
-
-def configured_nodes() -> int | None:
-    """Return ``MQ_NODES``, or None to keep the stored value. Raises ConfigError."""
-    return optional_int_setting("MQ_NODES", 99)

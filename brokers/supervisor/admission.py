@@ -6,10 +6,11 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from brokers.engine.config import ClusterConfig, NodeConfig, configured_zone
+from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import JOIN, JOIN_SECRET
 from brokers.engine.node.cluster.peers import FORMAT
+from brokers.environment import env
 from brokers.supervisor.home import check_ports
 from brokers.supervisor.nodes import broker_ports
 
@@ -36,7 +37,7 @@ def request_admission(
         "peer": node.peer,
         "control": node.management,
         "certificate": node.certificate,
-        "zone": configured_zone() or "",
+        "zone": env.MQ_ZONE or "",
         "format": FORMAT,
         "time": int(time.time()),
         "files": True,

@@ -23,16 +23,14 @@ from brokers.engine.control.server import ControlServer
 from brokers.engine.core import formation
 from brokers.engine.core.formation import Applicant, Empty, Plan
 from brokers.engine.credentials import Keyring
-from brokers.engine.environment import int_setting
 from brokers.engine.files import remove_durably, write_atomically
-from brokers.engine.node.cluster.discovery import MAX_REJOIN_DELAY_S
 from brokers.engine.node_names import name_for_host
+from brokers.environment import env
 from brokers.supervisor.admission import check_node_ports, request_admission
 from brokers.supervisor.discovery import Discovery, in_daemon_thread
 from brokers.supervisor.health import FORMATION_STATUS_FILE
 from brokers.supervisor.home import HomeError
 
-DEFAULT_REJOIN_DELAY_S: Final = 120
 MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0
 JOIN_RETRY_INTERVAL_S: Final = 2.0
@@ -67,9 +65,7 @@ class Application:
         self._node = node
         self._discovery = discovery
         self._report = report
-        self._rejoin_delay_s = int_setting(
-            "MQ_REJOIN_DELAY", DEFAULT_REJOIN_DELAY_S, "seconds", 0, MAX_REJOIN_DELAY_S
-        )
+        self._rejoin_delay_s = env.MQ_REJOIN_DELAY
         self._status, self._reported_at = "", 0.0
         self._poll_interval_s = MIN_POLL_INTERVAL_S
         self._state: Empty

@@ -25,10 +25,10 @@ from brokers.engine.control import join_secret
 from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import ATTACH, ControlError
 from brokers.engine.credentials import Credential
-from brokers.engine.environment import port_setting
 from brokers.engine.files import locked, write_atomically
 from brokers.engine.peer_list import configured_peers
 from brokers.engine.resolver import ResolutionError, resolve_blocking
+from brokers.environment import env
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class Attachment:
         self._home = home.absolute()
         self._peers = peers
         self._params = {"console": secrets.token_hex(8)} if is_following else {}
-        amqp_port = port_setting("MQ_AMQP_PORT") or DEFAULT_AMQP_PORT
+        amqp_port = env.MQ_AMQP_PORT or DEFAULT_AMQP_PORT
         self._default_port = default_cluster_port(amqp_port)
         self._preferred: Endpoint | None = None
         """The member with a majority that answered the last refresh."""

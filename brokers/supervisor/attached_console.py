@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
@@ -11,6 +10,7 @@ from typing import Any, Final
 from brokers.engine.config import ConfigError
 from brokers.engine.control.protocol import ATTACH_INTERVAL_S, ControlError
 from brokers.engine.log_files import log_dir
+from brokers.environment import env
 from brokers.supervisor import console_host
 from brokers.supervisor.amqp_tunnel import AmqpTunnel
 from brokers.supervisor.attach import Attachment, is_attached
@@ -141,7 +141,7 @@ class _AttachedConsole:
 
     def _warn_about_local_state(self) -> None:
         for setting, subject in (("MQ_SECRET_KEY", "the key of stored secrets"), ("MQ_BACKUPS", "backups")):
-            if not os.environ.get(setting):
+            if not env.text(setting):
                 self._supervisor.report(
                     f"warning: {setting} is not set, so {self._home} holds {subject}; keep that directory, "
                     "or set the variable to the same value for all consoles"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -13,18 +14,15 @@ from brokers.engine.config import (
     DEFAULT_AMQP_PORT,
     DEFAULT_NODES,
     LOOPBACK,
-    MAX_NODES,
     ClusterConfig,
     ConfigError,
     NodeConfig,
 )
-from brokers.engine.core.queue.arguments import QUEUE_TYPES
-from brokers.engine.environment import bool_setting, choice_setting, int_setting, node_log_level
 from brokers.engine.node.cluster.provisioning import DefaultAccess, check_definitions, read_definitions
 from brokers.engine.node.listeners.amqp import ListenerConfig
 from brokers.engine.node.listeners.tls import TlsCertificates
-from brokers.engine.node.resource_limits import ResourceLimits
 from brokers.engine.rabbitmq_conf.supported import RULES
+from brokers.environment import VARIABLES, env
 from brokers.http_api.server.settings import Settings
 
 MASK: Final = "********"
@@ -59,39 +57,28 @@ def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
 def _describe_settings(
     configuration: rabbitmq_conf.Configuration, files: Mapping[str, Path]
 ) -> Iterator[tuple[str, str, str]]:
-    if value := os.environ.get("MQ_MEMORY_LIMIT"):  # It has no key, but overrides those of the memory limit.
-        yield "MQ_MEMORY_LIMIT", value, "environment"
+    """Yield the variables that are set, and the defaults of those that rabbitmq.conf can set."""
     sources = {name: f"{name}_FILE ({path})" for name, path in files.items()}
-    for rule in RULES:
-        if value := os.environ.get(rule.variable):
-            setting = configuration.settings.get(rule.variable)
-            source = (
-                sources.get(rule.variable, "environment")
-                if setting is None
-                else ", ".join(map(str, setting.entries))
-            )
-            yield rule.variable, MASK if rule.is_secret else value, source
-        elif rule.default:
-            yield rule.variable, rule.default, "default"
-    listed = {rule.variable for rule in RULES}
-    for name in secret_files.SECRET_VARIABLES:
-        if name not in listed and os.environ.get(name):
-            yield name, MASK, sources.get(name, "environment")
+    sources |= {
+        name: ", ".join(map(str, setting.entries)) for name, setting in configuration.settings.items()
+    }
+    configurable = {rule.variable for rule in RULES}
+    for name, variable in VARIABLES.items():
+        if value := env.text(name):
+            yield name, MASK if variable.is_secret else value, sources.get(name, "environment")
+        elif name in configurable and variable.default_text:
+            yield name, variable.default_text, "default"
 
 
 def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
-    """Yield the errors of the functions with which the nodes and the HTTP process read their settings."""
+    """Yield the errors of single variables, and those that the nodes and the HTTP process find in combinations."""
     has_cluster = ClusterConfig.path(home).exists()
     checks: tuple[Callable[[], object], ...] = (
+        *(partial(getattr, env, name) for name in VARIABLES),
         lambda: _check_amqp_listeners(_next_cluster(home)),
         lambda: _check_http_listeners(_next_cluster(home)),
         DefaultAccess.from_environment,
         lambda: asyncio.run(check_definitions(read_definitions(), warn, has_cluster=has_cluster)),
-        lambda: ResourceLimits.from_environment(1, 0),
-        lambda: bool_setting("MQ_DEFINITIONS_SKIP_IF_UNCHANGED"),
-        lambda: bool_setting("MQ_LOG_CONSOLE"),
-        lambda: choice_setting("MQ_DEFAULT_QUEUE_TYPE", QUEUE_TYPES, "classic"),
-        node_log_level,
     )
     for check in checks:
         try:
@@ -103,8 +90,8 @@ def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
 def _next_cluster(home: Path) -> ClusterConfig:
     """Return the nodes that the next start would run, without creating or changing a cluster."""
     stored = ClusterConfig.load(home).local_nodes if ClusterConfig.path(home).exists() else ()
-    count = int_setting("MQ_NODES", len(stored) or DEFAULT_NODES, "nodes", 1, MAX_NODES)
-    base = int_setting("MQ_AMQP_PORT", stored[0].amqp if stored else DEFAULT_AMQP_PORT, "ports", 1, 65535)
+    count = env.MQ_NODES or len(stored) or DEFAULT_NODES
+    base = env.MQ_AMQP_PORT or (stored[0].amqp if stored else DEFAULT_AMQP_PORT)
     nodes = tuple(NodeConfig.from_amqp_port(base + i, i + 1, f"node{i + 1}", LOOPBACK) for i in range(count))
     return ClusterConfig(home, "", "", nodes, ())
 

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from brokers.engine.config import LOOPBACK
-from brokers.engine.environment import port_setting
+from brokers.environment import env
 from brokers.supervisor.child import ProcessSpec, python_command
 from brokers.supervisor.fork_server import ForkServer
 from brokers.supervisor.home import Port
 from brokers.supervisor.sign_in_hint import describe_sign_in
 from brokers.supervisor.supervisor import StartFailed, Supervisor, last_lines
 
-DEFAULT_HTTP_PORT: Final = 8000
 WEB_STARTUP_TIMEOUT_S: Final = 60.0
 STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "archiver", "collector"))
 """The console's processes in shutdown order. Those that accept new work stop first."""
@@ -37,27 +34,26 @@ class ConsoleSettings:
 
 def web_address() -> Port:
     """Return the console's address from ``MQ_HTTP_HOST`` and ``MQ_HTTP_PORT``. Raises ConfigError."""
-    host = os.environ.get("MQ_HTTP_HOST") or LOOPBACK
-    return Port(host, port_setting("MQ_HTTP_PORT") or DEFAULT_HTTP_PORT, "the console", "MQ_HTTP_PORT")
+    return Port(env.MQ_HTTP_HOST, env.MQ_HTTP_PORT, "the console", "MQ_HTTP_PORT")
 
 
 class ConsoleProcesses:
-    """The console of ``home``, which needs no nodes on this machine. ``env`` is added to its environment."""
+    """The console of ``home``, which needs no nodes on this machine. It also gets ``variables``."""
 
     def __init__(
-        self, supervisor: Supervisor, home: Path, web: Port, env: Mapping[str, str] | None = None
+        self, supervisor: Supervisor, home: Path, web: Port, variables: Mapping[str, str] | None = None
     ) -> None:
         self._supervisor = supervisor
         self._home = home
         self._web = web
-        env = {
+        variables = {
             "DJANGO_SETTINGS_MODULE": "mqconsole.settings",
             "MQ_HOME": str(home),
             "MQ_HTTP_PORT": str(web.number),
-            **(env or {}),
+            **(variables or {}),
         }
         self._preloader = ForkServer(
-            supervisor, ProcessSpec("preloader", python_command("-m", "mqconsole.preloader"), env)
+            supervisor, ProcessSpec("preloader", python_command("-m", "mqconsole.preloader"), variables)
         )
         self._settings: ConsoleSettings | None = None
         self._is_admin_new = False

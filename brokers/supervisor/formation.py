@@ -20,11 +20,11 @@ from brokers.engine.config import (
 )
 from brokers.engine.control.join_secret import JoinSecret, read_key, require_key
 from brokers.engine.core.formation import Conflict, Duplicate, KnownNode, Member, Removed, review_membership
-from brokers.engine.environment import list_setting
 from brokers.engine.files import rename_durably
 from brokers.engine.hosts import is_ip_address
 from brokers.engine.log_files import log_dir
 from brokers.engine.peer_list import Peer, PeerList, configured_peers
+from brokers.environment import env
 from brokers.supervisor.applicant import Application, remove_applicant_files, save_status
 from brokers.supervisor.discovery import Discovery
 from brokers.supervisor.home import terminate_orphaned_nodes
@@ -69,7 +69,7 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
     The caller must hold the lock on the home. Raises ConfigError, HomeError or the errors of ``serve``.
     """
     peers = configured_peers()
-    if peers is not None and "guest" not in list_setting("MQ_LOOPBACK_USERS", ("guest",)):
+    if peers is not None and "guest" not in env.MQ_LOOPBACK_USERS:
         raise ConfigError(
             "with MQ_PEERS, the user guest must not connect from other machines: add guest to "
             "MQ_LOOPBACK_USERS (loopback_users), and set MQ_DEFAULT_USER and MQ_DEFAULT_PASSWORD"

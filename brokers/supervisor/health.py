@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from contextlib import closing
 from http import HTTPStatus
@@ -14,6 +13,7 @@ from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError
 from brokers.engine.control.client import CallTimeoutError, ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.control.rows import Node, parse_row
+from brokers.environment import env
 from brokers.supervisor.home import HomeLock, LockHolder
 
 RESPONSE_TIMEOUT_S: Final = 4.0
@@ -127,7 +127,7 @@ def _check_console_ready() -> str:
 
 
 def _request_console_status() -> int:
-    host, port = os.environ.get("MQ_HTTP_HOST") or LOOPBACK, int(os.environ.get("MQ_HTTP_PORT") or 8000)
+    host, port = env.MQ_HTTP_HOST, env.MQ_HTTP_PORT
     with closing(HTTPConnection(_WILDCARD_TARGETS.get(host, host), port, RESPONSE_TIMEOUT_S)) as connection:
         connection.request("GET", "/healthz", headers={"Host": "localhost"})
         return connection.getresponse().status

@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import urljoin
 
 from brokers.engine.config import ClusterConfig
+from brokers.environment import env
 from brokers.http_api import PROCESS_NAME
 from brokers.http_api.server.settings import IPV6_LOOPBACK, Listener, Service, Settings
 from brokers.supervisor.child import WITHOUT_CONSOLE_SECRETS, Child, ProcessSpec, python_command
@@ -43,7 +44,7 @@ def url(config: ClusterConfig) -> str | None:
 def console_url(config: ClusterConfig) -> str | None:
     """Return the URL at which the first node's management port serves this machine's console, if it does."""
     api_url = url(config)
-    return urljoin(api_url, "/") if api_url and not os.environ.get("MQ_CONSOLE_URL") else None
+    return urljoin(api_url, "/") if api_url and env.MQ_CONSOLE_URL is None else None
 
 
 def required_ports(config: ClusterConfig) -> list[Port]:
@@ -91,5 +92,5 @@ def _listeners(config: ClusterConfig) -> list[Listener]:
 
 def _port(listener: Listener) -> Port:
     variable = "MQ_PROMETHEUS_LISTEN" if listener.service is Service.PROMETHEUS else "MQ_MANAGEMENT_LISTEN"
-    host_settings = variable if os.environ.get(variable) else AMQP_HOST_SETTINGS
+    host_settings = variable if env.text(variable) else AMQP_HOST_SETTINGS
     return Port(listener.host, listener.port, listener.purpose, listener.service.value, host_settings)

@@ -12,6 +12,7 @@ from typing import Final
 
 from brokers.engine import json_log
 from brokers.engine.log_files import MAX_ROTATED_FILES, SUPERVISOR_PREFIX
+from brokers.environment import env
 
 MAX_FILE_BYTES: Final = 10_000_000
 TAIL_LINES: Final = 30
@@ -30,7 +31,7 @@ class LogFile:
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
         self._name = name
         self._echoes = echoes
-        self._as_json = json_log.is_enabled()
+        self._as_json = env.MQ_LOG_FORMAT == "json"
         self._max_bytes = max_bytes
         self._partial = b""
         self._dropped_lines = 0

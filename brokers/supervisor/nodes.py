@@ -8,7 +8,7 @@ from typing import Any, Final
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control.client import ControlClient, client_tls, endpoints_of
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.environment import is_container
+from brokers.environment import env
 from brokers.supervisor import http_api
 from brokers.supervisor.child import WITHOUT_CONSOLE_SECRETS, ProcessSpec, python_command
 from brokers.supervisor.diagnosis import diagnose
@@ -67,7 +67,7 @@ async def start_broker(supervisor: Supervisor, config: ClusterConfig, console: P
     await start_nodes(supervisor, config)
     await http_api.wait_until_listening(api, config)
     await warn_about_remote_guest(supervisor, config)
-    if is_container():
+    if env.MQ_CONTAINER:
         for line in format_startup_lines(config):
             supervisor.report(line)
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import secrets
 import stat
 from pathlib import Path
 from typing import Final
+
+from brokers.environment import env
 
 _GROUP_AND_OTHERS: Final = 0o077
 _TRAVERSE: Final = 0o011
@@ -26,8 +29,34 @@ def make_home_private(home: Path, *, is_recursive: bool = False) -> None:
     home = home.resolve()
     if home == home.parent or home.stat().st_mode & stat.S_ISVTX:
         raise OSError(errno.EPERM, "it is shared with other users", str(home))
-    static_root = os.environ.get("MQ_STATIC_ROOT")
+    static_root = env.MQ_STATIC_ROOT
     _restrict_tree(home, Path(static_root).resolve() if static_root else None, is_recursive)
+
+
+def read_or_create_secret(path: Path, length: int = 50) -> str:
+    """Return the secret in ``path``, which is created with mode 600 if missing.
+
+    Several processes may start at once on a new machine. The file appears atomically, and a process that
+    loses the race reads the winner's secret.
+    """
+    try:
+        return path.read_text(encoding="ascii").strip()
+    except FileNotFoundError:
+        pass
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}.{secrets.token_hex(4)}")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with os.fdopen(descriptor, "w", encoding="ascii") as file:
+        file.write(secrets.token_urlsafe(length) + "\n")
+        file.flush()
+        os.fsync(file.fileno())
+    try:
+        os.link(temporary, path)
+    except FileExistsError:
+        pass  # another process won the race; use its secret
+    finally:
+        temporary.unlink()
+    return path.read_text(encoding="ascii").strip()
 
 
 def restrict(path: Path, allowed: int = 0) -> bool:

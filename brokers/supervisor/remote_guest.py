@@ -8,7 +8,7 @@ from typing import Final
 from brokers.engine.config import ClusterConfig
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.environment import list_setting
+from brokers.environment import env
 from brokers.supervisor.supervisor import Supervisor
 
 WARNING: Final = (
@@ -20,7 +20,7 @@ WARNING: Final = (
 
 async def warn_about_remote_guest(supervisor: Supervisor, config: ClusterConfig) -> None:
     """Ask a local node, because the user may have been changed or deleted since the cluster was created."""
-    if "guest" in list_setting("MQ_LOOPBACK_USERS", ("guest",)):
+    if "guest" in env.MQ_LOOPBACK_USERS:
         return
     control, node = ControlClient.from_config(config), config.local_nodes[0].name
     try:

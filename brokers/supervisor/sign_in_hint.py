@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Final
 
-from brokers.engine.environment import bool_setting
+from brokers.environment import env
 
 ADMIN_USERNAME: Final = "admin"
 
@@ -14,15 +13,15 @@ ADMIN_USERNAME: Final = "admin"
 def describe_sign_in(home: Path, is_admin_new: bool) -> str:
     """Return the "User" and "Password" lines. ``is_admin_new`` is true if this start created the local admin."""
     local_admin = f"  User       {ADMIN_USERNAME}\n  Password   {_password_hint(home, is_admin_new)}\n"
-    if not bool_setting("MQ_BROKER_SIGN_IN"):
+    if not env.MQ_BROKER_SIGN_IN:
         return local_admin
     broker_users = "  Sign in    as a broker user with the administrator tag, such as the default user\n"
-    return broker_users + (local_admin if os.environ.get("MQ_ADMIN_PASSWORD") else "")
+    return broker_users + (local_admin if env.MQ_ADMIN_PASSWORD else "")
 
 
 def _password_hint(home: Path, is_admin_new: bool) -> str:
     password_file = home / "admin-password"
-    if os.environ.get("MQ_ADMIN_PASSWORD"):
+    if env.MQ_ADMIN_PASSWORD:
         return "the value of MQ_ADMIN_PASSWORD when the user was created"
     if not password_file.exists():
         return f"unchanged; to reset it, run: mqconsole changepassword {ADMIN_USERNAME}"

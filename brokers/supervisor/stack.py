@@ -12,10 +12,10 @@ from urllib.parse import quote
 
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.environment import is_container, list_setting
 from brokers.engine.node.cluster.provisioning import DefaultAccess
 from brokers.engine.node.listeners import addresses, tls
 from brokers.engine.node.listeners.addresses import client_address
+from brokers.environment import env
 from brokers.supervisor import console_host, http_api
 from brokers.supervisor.console import CONTAINER_STOP_TIMEOUT_S, ConsoleProcesses, ConsoleSettings
 from brokers.supervisor.console_host import ConsoleElsewhere
@@ -67,7 +67,7 @@ async def _run(options: Options, supervisor: Supervisor, config: ClusterConfig) 
         if takeover_watcher is not None:
             takeover_watcher.cancel()
         # Stop the nodes last and all at once, or each would transfer its leaderships to the next.
-        await stack.console.stop(CONTAINER_STOP_TIMEOUT_S if is_container() else None)
+        await stack.console.stop(CONTAINER_STOP_TIMEOUT_S if env.MQ_CONTAINER else None)
         await supervisor.stop()
         supervisor.report("stopped")
 
@@ -78,8 +78,8 @@ class _Stack:
         self._config = config
         self._supervisor = supervisor
         self._is_exclusive = False
-        env = {"MQ_NODES": str(len(config.local_nodes)), "MQ_AMQP_PORT": str(config.local_nodes[0].amqp)}
-        self.console = ConsoleProcesses(supervisor, config.home, options.web, env)
+        variables = {"MQ_AMQP_PORT": str(config.local_nodes[0].amqp)}
+        self.console = ConsoleProcesses(supervisor, config.home, options.web, variables)
 
     async def start(self) -> bool:
         """Start the nodes, and the console unless another machine runs it. Return whether it started."""
@@ -156,7 +156,7 @@ class _Stack:
         external_address = client_address(self._config, first)
         if external_address != f"{LOOPBACK}:{first.amqp}":
             amqp_note += f"\n             {external_address} from other machines"
-            if "guest" in list_setting("MQ_LOOPBACK_USERS", ("guest",)):
+            if "guest" in env.MQ_LOOPBACK_USERS:
                 amqp_note += ", as a user other than guest"
         api_url = http_api.url(self._config)
         api = f"  HTTP API   {api_url} (RabbitMQ's management API, for broker users)\n" if api_url else ""

@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.environment import bool_setting
 from brokers.engine.log_files import SUPERVISOR_PREFIX
+from brokers.environment import env
 from brokers.supervisor.child import Child, ProcessSpec, describe_exit
 from brokers.supervisor.logs import LogFile
 
@@ -34,7 +34,7 @@ class Supervisor:
         self.force_requested = asyncio.Event()
         self._log_dir = logs
         self._report = report
-        self._echoes_logs = bool_setting("MQ_LOG_CONSOLE")
+        self._echoes_logs = env.MQ_LOG_CONSOLE
         self._log = LogFile(logs / "supervisor.log", "supervisor")
 
     def report(self, text: str) -> None:

@@ -155,7 +155,7 @@ def authenticate(request: HttpRequest, scope: ApiToken.Scope = ApiToken.Scope.ME
     token = tokens.filter(digest=ApiToken.hash_key(key.strip())).first()
     if token is None or not _is_usable(token):
         # Keys cannot be guessed, so failures never block a valid token from the same address.
-        if count_this_minute(f"api-bad:{network_of(address)}") > settings.MQ_API_FAILURES:
+        if count_this_minute(f"api-bad:{network_of(address)}") > settings.API_FAILURES_PER_MINUTE:
             raise ApiError(
                 429, "rate-limited", "Too many invalid tokens from this address. Retry in a minute."
             )

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from brokers.environment import env
 from mqconsole import paths
 from mqconsole.container import process, volume
 from mqconsole.container.init import run_as_init
@@ -102,7 +103,7 @@ def _prepare_server(command: list[str]) -> None:
         os.environ.setdefault("MQ_HTTP_HOST", "0.0.0.0")  # noqa: S104  No management port forwards to it.
     elif not (home / "cluster" / "cluster.json").exists():
         # Only for a new cluster, so that nodes which were added later still start.
-        os.environ["MQ_NODES"] = os.environ.get("MQ_NODES") or "1"
+        os.environ["MQ_NODES"] = env.text("MQ_NODES") or "1"
     if command[1] in ("run", "demo"):
         os.environ.setdefault("MQ_RESERVED_MEMORY", str(CONSOLE_MEMORY_BYTES))
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from brokers.environment import env
 from mqconsole import paths
-from mqconsole.container.volume import is_container
 
 USER_NAME: Final = "rabbitmq"
 SERVICE_LINK: Final = re.compile(
@@ -21,7 +21,7 @@ SERVICE_LINK: Final = re.compile(
 
 def adapt_to_container() -> None:
     """Clean the environment, and make root act as the owner of the data. Do nothing outside the image."""
-    if not is_container():
+    if not env.MQ_CONTAINER:
         return
     remove_service_links(os.environ)
     # getpass.getuser fails for a UID that has no passwd entry.

@@ -15,11 +15,6 @@ RABBITMQ_NODE_FILES: Final = frozenset({"cluster_nodes.config", "coordination", 
 """A node's directory has at least one of these in every release of RabbitMQ, with Mnesia and with Khepri."""
 
 
-def is_container(environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether this process runs in the image, which sets ``MQ_CONTAINER``."""
-    return environment.get("MQ_CONTAINER") == "yes"
-
-
 def locate_home(environment: Mapping[str, str] = os.environ) -> Path:
     """Return the data directory for an unchanged ``MQ_HOME``: next to the place of RabbitMQ's data.
 

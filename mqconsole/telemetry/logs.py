@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 
 from brokers.engine import json_log
 from brokers.engine.safe_log import escape_field as escape_field
+from brokers.environment import env
 from brokers.utils.trace_context import operation_id, request_id
 
 
 def process_name() -> str:
     """Return this process's name, from the supervisor or else from the command line."""
-    name = os.environ.get("MQ_PROGRAM", "")
     script, *arguments = sys.argv or ["python"]
     if Path(script).name == "manage.py":
         command = next((argument for argument in arguments if not argument.startswith("-")), "")
     else:
         command = next((argument for argument in arguments if argument in ("worker", "beat")), "")
-    return name or command or Path(script).name
+    return env.MQ_PROGRAM or command or Path(script).name
 
 
 def log_context() -> dict[str, object]:

@@ -40,8 +40,8 @@ def proxy(
     flaky_proxy = FlakyProxy(address)
     for name, value in KEYS.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setenv(remote.ENDPOINT_ENV_VAR, "http://{}:{}".format(*flaky_proxy.address))
-    monkeypatch.setenv(remote.PATH_STYLE_ENV_VAR, "1")
+    monkeypatch.setenv("MQ_BACKUP_S3_ENDPOINT", "http://{}:{}".format(*flaky_proxy.address))
+    monkeypatch.setenv("MQ_BACKUP_S3_PATH_STYLE", "1")
     settings.MQ_BACKUPS = f"s3://{BUCKET}/{request.node.name}"
     yield flaky_proxy
     flaky_proxy.close()

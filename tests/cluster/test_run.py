@@ -123,7 +123,7 @@ def test_ports_in_use_are_reported_with_their_settings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "text"), [("MQ_NODES", "99", "1 to 9 nodes"), ("MQ_NODES", "x", "'x'")]
+    ("variable", "value", "text"), [("MQ_NODES", "99", "from 1 to 9"), ("MQ_NODES", "x", "'x'")]
 )
 def test_invalid_settings_are_reported_by_name(tmp_path: Path, variable: str, value: str, text: str) -> None:
     run = RunProcess(tmp_path / "home", free_base_port(3), free_port(), **{variable: value})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -121,11 +120,3 @@ def test_a_wheel_installation_suggests_no_make_or_git_commands() -> None:
     assert format_upgrade_command("1.2.0", "make nodes") == (
         "pip install ./mqconsole-1.2.0-py3-none-any.whl && mqconsole cluster run"
     )
-
-
-def test_every_environment_variable_is_documented() -> None:
-    sources = (path for package in PACKAGES for path in (paths.SOURCE_ROOT / package).rglob("*.py"))
-    used = {name for path in sources for name in re.findall(r"\bMQ_[A-Z0-9_]*[A-Z0-9]\b", path.read_text())}
-    reference = (paths.SOURCE_ROOT / "docs" / "configuration.md").read_text()
-    first_columns = " ".join(re.findall(r"^\|([^|]+)\|", reference, re.MULTILINE))
-    assert set(re.findall(r"MQ_\w+", first_columns)) == used

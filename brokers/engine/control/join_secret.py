@@ -10,15 +10,14 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import os
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
 from brokers.engine.config import ConfigError
 from brokers.engine.control.protocol import auth_failed
+from brokers.environment import env
 
-SETTING: Final = "MQ_JOIN_SECRET_FILE"
 MIN_SECRET_LENGTH: Final = 16
 RELOAD_INTERVAL_S: Final = 2.0
 
@@ -27,17 +26,17 @@ _log = logging.getLogger(__name__)
 
 def read_key() -> bytes | None:
     """Return the handshake key for the join secret, or None if none is configured. Raises ``ConfigError``."""
-    path = os.environ.get(SETTING)
+    path = env.MQ_JOIN_SECRET_FILE
     if not path:
         return None
     try:
         secret = Path(path).read_bytes().strip()
     except OSError as error:
-        raise ConfigError(f"{SETTING}: cannot read {path}: {error.strerror}") from error
+        raise ConfigError(f"MQ_JOIN_SECRET_FILE: cannot read {path}: {error.strerror}") from error
     if len(secret) < MIN_SECRET_LENGTH:
         raise ConfigError(
-            f"{SETTING}: {path} must hold at least {MIN_SECRET_LENGTH} characters, not {len(secret)}; create "
-            "a secret with: openssl rand -hex 32"
+            f"MQ_JOIN_SECRET_FILE: {path} must hold at least {MIN_SECRET_LENGTH} characters, not "
+            f"{len(secret)}; create a secret with: openssl rand -hex 32"
         )
     return _derive_key(secret)
 
@@ -46,7 +45,7 @@ def require_key() -> bytes:
     """Return the handshake key for the join secret. Raise ``ConfigError`` if none is configured."""
     key = read_key()
     if key is None:
-        raise ConfigError(f"MQ_PEERS needs {SETTING}: a file with the same secret on every machine")
+        raise ConfigError("MQ_PEERS needs MQ_JOIN_SECRET_FILE: a file with the same secret on every machine")
     return key
 
 
@@ -71,7 +70,9 @@ class JoinSecret:
     def key(self) -> bytes:
         """Return the current key. Raise ``ControlError`` if this machine has no join secret."""
         if self._key is None:
-            raise auth_failed(f"this member of the cluster has no join secret; set {SETTING} and restart it")
+            raise auth_failed(
+                "this member of the cluster has no join secret; set MQ_JOIN_SECRET_FILE and restart it"
+            )
         return self._key
 
     async def follow_file(self) -> None:

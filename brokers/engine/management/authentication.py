@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from brokers.engine.control.params import Params, as_bad_params, number, text
 from brokers.engine.control.protocol import access_refused, unavailable
-from brokers.engine.environment import list_setting
 from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.listeners import addresses
+from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.errors import AmqpError
@@ -68,11 +68,8 @@ class AuthenticationApi(Api):
     async def do_allows_remote_guest(self, params: Params) -> object:
         """Return whether other machines can log in to this node as guest with the default password."""
         self._require_ready()
-        hosts = [
-            *addresses.from_environment(self._local.config.host).tls,
-            *(host.strip(" []") for host in list_setting("MQ_MANAGEMENT_LISTEN", ())),
-        ]
-        is_reachable = any(not ip_address(host).is_loopback for host in hosts if host)
+        amqp = map(ip_address, addresses.from_environment(self._local.config.host).tls)
+        is_reachable = any(not address.is_loopback for address in (*amqp, *env.MQ_MANAGEMENT_LISTEN))
         if not is_reachable or self._logins.is_loopback_only("guest"):
             return False
         return await self._logins.has_default_guest_password()

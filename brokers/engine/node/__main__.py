@@ -19,12 +19,12 @@ import uvloop
 
 from brokers.engine import rabbitmq_conf, secret_files
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig
-from brokers.engine.environment import node_log_level
 from brokers.engine.files import raise_open_file_limit
-from brokers.engine.json_log import JsonFormatter, is_enabled
+from brokers.engine.json_log import create_formatter
 from brokers.engine.node.node import Node
-from brokers.engine.safe_log import LineFormatter, RateLimit
+from brokers.engine.safe_log import RateLimit
 from brokers.engine.storage.errors import StorageError
+from brokers.environment import env
 
 _log = logging.getLogger("brokers.engine.node")
 
@@ -37,17 +37,16 @@ def main() -> int:
     os.umask(0o077)
     configuration = rabbitmq_conf.apply(options.home)
     handler = logging.StreamHandler(sys.stderr)
-    line = LineFormatter(f"%(asctime)s {options.name} %(levelname)s %(name)s: %(message)s")
-    handler.setFormatter(JsonFormatter(options.name) if is_enabled() else line)
     logging.basicConfig(handlers=[handler])
     logging.getLogger("asyncio").addFilter(RateLimit())  # It reports protocol errors of any client.
-    for warning in configuration.warnings:
-        _log.warning("%s", warning)
     try:
+        handler.setFormatter(create_formatter(options.name))
+        for warning in configuration.warnings:
+            _log.warning("%s", warning)
         if configuration.errors:
             raise ConfigError("\n".join(configuration.errors))
         secret_files.apply()
-        logging.getLogger().setLevel(node_log_level())
+        logging.getLogger().setLevel(env.MQ_NODE_LOG_LEVEL.upper())
         config = ClusterConfig.load(options.home)
         me = config.node(options.name)
     except ConfigError as error:

@@ -10,7 +10,6 @@ from collections.abc import Generator
 from typing import TYPE_CHECKING
 
 from brokers.engine.control.params import Params
-from brokers.engine.environment import int_setting
 from brokers.engine.node.cluster.rpc import Api
 
 if TYPE_CHECKING:
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from brokers.engine.storage.log import Log
     from brokers.engine.storage.segment import Segment
 
-DEFAULT_INTERVAL_S = 86_400
 START_DELAY_S = 600.0
 """A periodic scan does not start earlier after the node's start, when replicas are still catching up."""
 POLL_INTERVAL_S = 0.5
@@ -30,11 +28,6 @@ SUSPECT_CPU_FRACTION = 0.25
 """The limit for a segment in which a read has found damage. More of it may be about to fail a queue."""
 
 _log = logging.getLogger(__name__)
-
-
-def scan_interval() -> int:
-    """Return the seconds between disk scans, or 0 if they run only on request."""
-    return int_setting("MQ_DISK_SCAN_INTERVAL", DEFAULT_INTERVAL_S, "seconds", low=0)
 
 
 class DiskScan(Api):

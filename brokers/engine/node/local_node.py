@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 
-from brokers.engine.config import ClusterConfig, NodeConfig, configured_zone
+from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.join_secret import JoinSecret
+from brokers.environment import env
 
 
 class LocalNode:
@@ -22,10 +22,10 @@ class LocalNode:
         self.me = me
         self.boot = secrets.randbits(63) | 1
         """A random ID that distinguishes this process from earlier processes of the same node."""
-        self.zone = configured_zone()
+        self.zone = env.MQ_ZONE
         self.started = started
         """Loop time at which the process started."""
-        self.cluster_name = os.environ.get("MQ_CLUSTER_NAME") or config.name
+        self.cluster_name = env.MQ_CLUSTER_NAME or config.name
         self.has_joined = False
         """True once the node has registered and its metadata is current."""
         self.ready = asyncio.Event()

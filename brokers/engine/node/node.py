@@ -73,7 +73,7 @@ from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.rpc import Calls, Committer, LeaderRouter
 from brokers.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.engine.node.cluster.startup import Startup
-from brokers.engine.node.disk_scan import DiskScan, scan_interval
+from brokers.engine.node.disk_scan import DiskScan
 from brokers.engine.node.listeners.amqp import AmqpListener, AmqpSocket, ClientSockets, ListenerConfig
 from brokers.engine.node.listeners.backpressure import QueueBackpressure
 from brokers.engine.node.listeners.broker import NodeBroker
@@ -94,6 +94,7 @@ from brokers.engine.node.resource_limits import ResourceLimits
 from brokers.engine.node.scheduler import Scheduler
 from brokers.engine.storage.errors import LogFull
 from brokers.engine.storage.sync_marker import SyncMarker
+from brokers.environment import env
 
 TICK = TICK_S
 SHUTDOWN_TIMEOUT_S = 3.0
@@ -128,7 +129,7 @@ class Node:
         self.scheduler = Scheduler(loop, self._turn)
         # Invalid settings must be reported before the log is opened.
         listener_config = ListenerConfig.from_environment(config, me)
-        self._scan_interval_s = scan_interval()
+        self._scan_interval_s = env.MQ_DISK_SCAN_INTERVAL
         local_nodes = sum(1 for node in config.nodes if node.host == me.host)
         self.memory = MemoryBudget(ResourceLimits.from_environment(local_nodes, 0).memory_bytes)
         self._default_access = DefaultAccess.from_environment()

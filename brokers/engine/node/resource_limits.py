@@ -6,19 +6,20 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
-from brokers.engine.environment import int_setting, ratio_setting
+from brokers.environment import env
 
 MEMORY_HIGH_WATERMARK: Final = 0.4
 """Fraction of the machine's memory that its nodes may use together (RabbitMQ's vm_memory_high_watermark)."""
-MAX_DISK_FREE_RATIO: Final = 1000
 UNRESERVED_HIGH_WATERMARK: Final = 0.7
 """Fraction of the memory beyond ``MQ_RESERVED_MEMORY``. A node exceeds its limit before publishers have stopped."""
 MIN_HIGH_WATERMARK: Final = 0.25
 """Keeps the limit above an idle node's memory, where publishers would be blocked permanently."""
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
+
+Number = TypeVar("Number", int, float)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,21 +32,24 @@ class ResourceLimits:
     @classmethod
     def from_environment(cls, local_nodes: int, default_disk_free_bytes: int) -> ResourceLimits:
         """Read the variables, of which absolute limits precede relative ones. May raise ``ConfigError``."""
-        total = int_setting("MQ_TOTAL_MEMORY", available_memory(), low=1)
-        watermark = ratio_setting("MQ_MEMORY_HIGH_WATERMARK", 1)
-        share = _default_watermark(total) if watermark is None else watermark
-        machine_limit = int_setting("MQ_MACHINE_MEMORY_LIMIT", int(total * share), low=0)
-        disk_ratio = ratio_setting("MQ_DISK_FREE_RATIO", MAX_DISK_FREE_RATIO)
+        total = env.MQ_TOTAL_MEMORY or available_memory()
+        watermark = _or_default(env.MQ_MEMORY_HIGH_WATERMARK, _default_watermark(total))
+        machine_limit = _or_default(env.MQ_MACHINE_MEMORY_LIMIT, int(total * watermark))
+        disk_ratio = env.MQ_DISK_FREE_RATIO
         disk_limit = default_disk_free_bytes if disk_ratio is None else int(total * disk_ratio)
         return cls(
-            int_setting("MQ_MEMORY_LIMIT", machine_limit // local_nodes),
-            int_setting("MQ_DISK_FREE_LIMIT", disk_limit),
+            _or_default(env.MQ_MEMORY_LIMIT, machine_limit // local_nodes),
+            _or_default(env.MQ_DISK_FREE_LIMIT, disk_limit),
         )
+
+
+def _or_default(value: Number | None, default: Number) -> Number:
+    return default if value is None else value
 
 
 def _default_watermark(total: int) -> float:
     """Lower the watermark where other processes, such as the console, need much of the memory."""
-    unreserved = 1 - int_setting("MQ_RESERVED_MEMORY", 0, low=0) / total
+    unreserved = 1 - env.MQ_RESERVED_MEMORY / total
     return max(MIN_HIGH_WATERMARK, min(MEMORY_HIGH_WATERMARK, UNRESERVED_HIGH_WATERMARK * unreserved))
 
 

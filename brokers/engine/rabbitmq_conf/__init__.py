@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final
 
 from brokers.engine.config import ConfigError
-from brokers.engine.environment import is_container
 from brokers.engine.plugins import BUILT_IN_PLUGINS
 from brokers.engine.rabbitmq_conf import image_defaults
 from brokers.engine.rabbitmq_conf.rules import Context, Rule, existing_path
@@ -22,9 +21,9 @@ from brokers.engine.rabbitmq_conf.sources import Sources, read_sources
 from brokers.engine.rabbitmq_conf.supported import RULES
 from brokers.engine.rabbitmq_conf.syntax import Entry
 from brokers.engine.rabbitmq_conf.unsupported import UNSUPPORTED
+from brokers.environment import Environment
 
 APPLIED: Final = "MQ_CONFIG_APPLIED"
-"""Lists the variables that ``apply`` has set. Child processes inherit them, and do not read the files again."""
 _PROMETHEUS_PORT: Final = "MQ_PROMETHEUS_PORT"
 
 
@@ -53,10 +52,11 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
         sources = read_sources(environment, home)
     except ConfigError as error:
         return Configuration(errors=[str(error)])
-    if is_container(environment):
-        sources.entries = image_defaults.add_default_entries(sources.entries, environment)
+    env = Environment(environment)
+    if env.MQ_CONTAINER:
+        sources.entries = image_defaults.add_default_entries(sources.entries, env)
     configuration = Configuration(sources.files)
-    context = Context(sources.entries | {plugin.key: plugin for plugin in sources.plugins}, environment)
+    context = Context(sources.entries | {plugin.key: plugin for plugin in sources.plugins}, env)
     for rule in RULES:
         try:
             if setting := _resolve(rule, context):
@@ -65,14 +65,14 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
             if str(error) not in configuration.errors:
                 configuration.errors.append(str(error))
     if _disables_prometheus(sources) and not (
-        environment.get(_PROMETHEUS_PORT) or _PROMETHEUS_PORT in configuration.settings
+        env.text(_PROMETHEUS_PORT) or _PROMETHEUS_PORT in configuration.settings
     ):
         # The port requires no authentication, so it must stay closed where RabbitMQ would not open it.
         origin = Entry("enabled_plugins", "", str(sources.plugins_file), home)
         configuration.settings[_PROMETHEUS_PORT] = Setting("0", (origin,))
-    if is_container(environment):
+    if env.MQ_CONTAINER:
         derived = {name: setting.value for name, setting in configuration.settings.items()}
-        for name, value in image_defaults.default_variables(environment, derived).items():
+        for name, value in image_defaults.default_variables(env, derived).items():
             configuration.settings[name] = Setting(value, (Entry(name, value, image_defaults.ORIGIN, home),))
     supported = set(context.find(*(key for rule in RULES for key in rule.keys)))
     for entry in sources.entries.values():
@@ -95,7 +95,7 @@ def apply(home: Path, environment: MutableMapping[str, str] = os.environ) -> Con
 
     If there are errors, nothing is added, so a node that is started from this process finds the same errors.
     """
-    if APPLIED in environment:
+    if Environment(environment).MQ_CONFIG_APPLIED is not None:
         return Configuration()
     configuration = load(environment, home)
     if not configuration.errors and (configuration.settings or configuration.warnings):
@@ -124,7 +124,7 @@ def _resolve(rule: Rule, context: Context) -> Setting | None:
         for entry in entries:
             context.warn(entry, f"has no effect without {rule.condition.description}")
         return None
-    override = context.environment.get(rule.variable)
+    override = context.env.text(rule.variable)
     # An overridden path is not checked, because its file may exist only on other machines.
     is_overridden = bool(override) and rule.resolve is existing_path
     value = entries[0].value if is_overridden else rule.resolve(entries, context)

@@ -24,13 +24,13 @@ def _backend(context: Context) -> str:
 
 
 def _peers(entries: Sequence[Entry], context: Context) -> str | None:
-    if context.environment.get("MQ_PEERS"):
+    if context.env.MQ_PEERS:
         context.warn(entries[0], "is overridden by MQ_PEERS")
         return None
     if _backend(context) == "dns":
         if not context.value(_DNS_NAME):
             raise ConfigError(f"{entries[0]} requires {_DNS_NAME}; set it to the name of all machines")
-        if not (context.value(_SIZE) or context.environment.get("MQ_CLUSTER_SIZE")):
+        if not (context.value(_SIZE) or context.env.MQ_CLUSTER_SIZE):
             raise ConfigError(f"{entries[0]} requires {_SIZE}; set it to the number of machines")
         return context.value(_DNS_NAME)
     erlang_nodes = [entry for entry in context.find(_ERLANG_NODES) if "@" in entry.value]
@@ -47,15 +47,15 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
 
 def _size(entries: Sequence[Entry], context: Context) -> str | None:
     """Use the hint only with one DNS name, because a list has its own size."""
-    peers = context.environment.get("MQ_PEERS")
-    has_one_name = "," not in peers if peers else _backend(context) == "dns"
+    peers = context.env.MQ_PEERS
+    has_one_name = len(peers) == 1 if peers else _backend(context) == "dns"
     return convert(entries[0], syntax.integer) if has_one_name else None
 
 
 def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
     """Use the Erlang cookie, which also is a file that all machines share and that admits a machine."""
-    home = context.environment.get("HOME")
-    if context.environment.get("MQ_JOIN_SECRET_FILE") or not home:
+    home = context.env.values.get("HOME")
+    if context.env.MQ_JOIN_SECRET_FILE or not home:
         return None
     cookie = Path(home, ".erlang.cookie")
     return str(cookie) if os.path.isfile(cookie) else None

@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from brokers.engine.config import ConfigError
 from brokers.engine.rabbitmq_conf import syntax
 from brokers.engine.rabbitmq_conf.syntax import Converter, Entry
+from brokers.environment import Environment
 
 
 @dataclass(slots=True)
@@ -18,7 +19,7 @@ class Context:
     """All entries and the environment, for the rules that depend on other settings."""
 
     entries: Mapping[str, Entry]
-    environment: Mapping[str, str]
+    env: Environment
     warnings: dict[str, str] = field(default_factory=dict)
     """By key, so that no key gets more than one warning."""
 
@@ -52,10 +53,7 @@ class Rule:
     variable: str
     keys: tuple[str, ...]
     resolve: Resolver
-    default: str = ""
-    """Describes the behavior when the variable is unset."""
     condition: Condition | None = None
-    is_secret: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from typing import Final
 from brokers.engine.config import ConfigError
 from brokers.engine.rabbitmq_conf import erlang_terms, syntax
 from brokers.engine.rabbitmq_conf.syntax import Entry
+from brokers.environment import Environment
 
 ENVIRONMENT_KEYS: Final = {
     "RABBITMQ_DEFAULT_USER": "default_user",
@@ -51,13 +52,14 @@ class Sources:
 def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
     """Read all sources, from the lowest precedence to the highest. Raise ``ConfigError`` if one is invalid."""
     main_file = _configured_file(environment, "RABBITMQ_CONFIG_FILE", ".conf", ".config")
-    directory = _configured_path(environment, "MQ_CONFIG_DIR") or (main_file.parent if main_file else home)
-    if environment.get("MQ_CONFIG_DIR") and not directory.is_dir():
+    configured = Environment(environment).MQ_CONFIG_DIR
+    directory = _absolute(configured) or (main_file.parent if main_file else home)
+    if configured and not directory.is_dir():
         raise ConfigError(f"MQ_CONFIG_DIR is {directory}, which is not a directory; create it or unset it")
     main_files = [main_file] if main_file else _existing(directory, "rabbitmq.config", "rabbitmq.conf")
     advanced_file = _configured_file(environment, "RABBITMQ_ADVANCED_CONFIG_FILE", ".config")
     advanced_files = [advanced_file] if advanced_file else _existing(directory, "advanced.config")
-    extra = _configured_path(environment, "RABBITMQ_CONFIG_FILES") or directory / "conf.d"
+    extra = _absolute(environment.get("RABBITMQ_CONFIG_FILES")) or directory / "conf.d"
     extra_files = syntax.matching_files(extra / "*.conf" if os.path.isdir(extra) else extra)
 
     sources = Sources(unread_files=_existing(directory, "rabbitmq-env.conf"))
@@ -87,7 +89,7 @@ def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
     }
 
     plugins_file = (
-        _configured_path(environment, "RABBITMQ_ENABLED_PLUGINS_FILE") or directory / "enabled_plugins"
+        _absolute(environment.get("RABBITMQ_ENABLED_PLUGINS_FILE")) or directory / "enabled_plugins"
     )
     if os.path.isfile(plugins_file):
         sources.files.append(plugins_file)
@@ -102,14 +104,13 @@ def _existing(directory: Path, *names: str) -> list[Path]:
     return [directory / name for name in names if os.path.lexists(directory / name)]
 
 
-def _configured_path(environment: Mapping[str, str], variable: str) -> Path | None:
-    value = environment.get(variable)
+def _absolute(value: str | None) -> Path | None:
     return Path(value).expanduser().absolute() if value else None
 
 
 def _configured_file(environment: Mapping[str, str], variable: str, *extensions: str) -> Path | None:
     """Return the file that ``variable`` names, with or without its extension."""
-    path = _configured_path(environment, variable)
+    path = _absolute(environment.get(variable))
     if path is None:
         return None
     for candidate in (*(Path(f"{path}{extension}") for extension in extensions), path):

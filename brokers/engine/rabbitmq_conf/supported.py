@@ -80,7 +80,7 @@ def _amqp_addresses(entries: Sequence[Entry], context: Context) -> str | None:
 
 def _tls_port(entries: Sequence[Entry], context: Context) -> str | None:
     for option, variable in (("certfile", "MQ_TLS_CERT"), ("keyfile", "MQ_TLS_KEY")):
-        is_set = context.value(f"ssl_options.{option}") or context.environment.get(variable)
+        is_set = context.value(f"ssl_options.{option}") or context.env.text(variable)
         if _listeners(context, _SSL) and not is_set:
             raise ConfigError(f"{entries[0]} requires ssl_options.{option}; set it to a PEM file")
     return _listener_port(context, _SSL)
@@ -125,11 +125,11 @@ def _tls_ciphers(entries: Sequence[Entry], context: Context) -> str | None:
 
 
 def _default_user(entries: Sequence[Entry], context: Context) -> str:
-    entry, environment = entries[0], context.environment
-    if context.find(*_DEFINITIONS) or environment.get("MQ_DEFINITIONS"):
+    entry = entries[0]
+    if context.find(*_DEFINITIONS) or context.env.MQ_DEFINITIONS:
         context.warn(entry, "is not created, because definitions are imported at startup (as in RabbitMQ)")
     elif entry.value != "guest" and not (
-        context.value("default_pass") or environment.get("MQ_DEFAULT_PASSWORD")
+        context.value("default_pass") or context.env.text("MQ_DEFAULT_PASSWORD")
     ):
         context.warn(entry, "gets the password 'guest' (as in RabbitMQ); set default_pass")
     return convert(entry, syntax.text)
@@ -172,7 +172,7 @@ def _oauth_issuer(entries: Sequence[Entry], context: Context) -> str | None:
         return None
     if not any(entry.value in _INTERNAL_BACKEND for entry in backends):
         raise ConfigError(f"{backends[0]} disables the internal users, which is not supported; add internal")
-    if not issuer and not context.environment.get("MQ_OAUTH_ISSUER"):
+    if not issuer and not context.env.MQ_OAUTH_ISSUER:
         raise ConfigError(f"{backends[0]}: OAuth 2 requires auth_oauth2.issuer; set it to the provider's URL")
     return issuer or None
 
@@ -231,7 +231,7 @@ def _management_tls(*options: str) -> tuple[str, ...]:
 _TLS: Final = Condition(
     "listeners.ssl.default",
     lambda context: (
-        bool(context.environment.get("MQ_TLS_CERT"))
+        bool(context.env.MQ_TLS_CERT)
         or (bool(context.find(_SSL)) and context.value("listeners.ssl") != "none")
     ),
 )
@@ -242,107 +242,84 @@ _MANAGEMENT_TLS: Final = Condition(
 _OAUTH: Final = Condition("oauth2 in auth_backends", _uses_oauth)
 
 RULES: Final = (
-    Rule("MQ_AMQP_PORT", (_NODE_PORT, _TCP), _amqp_port, "5672"),
-    Rule("MQ_AMQP_LISTEN", (_NODE_ADDRESS, _TCP, _SSL), _amqp_addresses, "loopback and MQ_HOST"),
-    Rule("MQ_AMQP_PLAIN", ("listeners.tcp",), first(choice(none="no")), "yes"),
-    Rule("MQ_PROXY_PROTOCOL", ("proxy_protocol",), first(boolean), "no"),
+    Rule("MQ_AMQP_PORT", (_NODE_PORT, _TCP), _amqp_port),
+    Rule("MQ_AMQP_LISTEN", (_NODE_ADDRESS, _TCP, _SSL), _amqp_addresses),
+    Rule("MQ_AMQP_PLAIN", ("listeners.tcp",), first(choice(none="no"))),
+    Rule("MQ_PROXY_PROTOCOL", ("proxy_protocol",), first(boolean)),
     Rule("MQ_AMQPS_PORT", (_SSL,), _tls_port),
-    Rule("MQ_TLS_CERT", ("ssl_options.certfile",), existing_path, condition=_TLS),
-    Rule("MQ_TLS_KEY", ("ssl_options.keyfile",), existing_path, condition=_TLS),
-    Rule("MQ_TLS_KEY_PASSWORD", ("ssl_options.password",), secret, condition=_TLS, is_secret=True),
-    Rule("MQ_TLS_CA", ("ssl_options.cacertfile",), existing_path, condition=_TLS),
+    Rule("MQ_TLS_CERT", ("ssl_options.certfile",), existing_path, _TLS),
+    Rule("MQ_TLS_KEY", ("ssl_options.keyfile",), existing_path, _TLS),
+    Rule("MQ_TLS_KEY_PASSWORD", ("ssl_options.password",), secret, _TLS),
+    Rule("MQ_TLS_CA", ("ssl_options.cacertfile",), existing_path, _TLS),
     Rule(
         "MQ_TLS_VERIFY",
         ("ssl_options.verify", "ssl_options.fail_if_no_peer_cert", "ssl_options.cacertfile"),
         _tls_verify,
-        condition=_TLS,
+        _TLS,
     ),
-    Rule("MQ_TLS_VERSIONS", ("ssl_options.versions.*",), _tls_versions, condition=_TLS),
-    Rule("MQ_TLS_CIPHERS", ("ssl_options.ciphers.*",), _tls_ciphers, condition=_TLS),
+    Rule("MQ_TLS_VERSIONS", ("ssl_options.versions.*",), _tls_versions, _TLS),
+    Rule("MQ_TLS_CIPHERS", ("ssl_options.ciphers.*",), _tls_ciphers, _TLS),
     Rule(
         "MQ_TLS_LOGIN_FROM",
         ("ssl_cert_login_from",),
         first(choice("distinguished_name", "common_name")),
-        condition=_TLS,
+        _TLS,
     ),
-    Rule("MQ_DEFAULT_USER", ("default_user",), _default_user, "guest"),
-    Rule("MQ_DEFAULT_PASSWORD", ("default_pass",), secret, "guest", is_secret=True),
-    Rule("MQ_DEFAULT_VHOST", ("default_vhost",), first(), "/"),
-    Rule(
-        "MQ_DEFAULT_USER_TAGS", ("default_user_tags", "default_user_tags.*"), enabled_names, "administrator"
-    ),
-    Rule("MQ_DEFAULT_PERMISSIONS_CONFIGURE", ("default_permissions.configure",), first(syntax.pattern), ".*"),
-    Rule("MQ_DEFAULT_PERMISSIONS_WRITE", ("default_permissions.write",), first(syntax.pattern), ".*"),
-    Rule("MQ_DEFAULT_PERMISSIONS_READ", ("default_permissions.read",), first(syntax.pattern), ".*"),
-    Rule("MQ_EVENT_EXCHANGE", (EVENT_EXCHANGE_PLUGIN,), first(syntax.boolean), "no"),
-    Rule("MQ_LOOPBACK_USERS", ("loopback_users", "loopback_users.*"), enabled_names, "guest"),
-    Rule(
-        "MQ_AUTH_MECHANISMS",
-        ("auth_mechanisms.*", "ssl_options.verify"),
-        _auth_mechanisms,
-        join(amqp.ALL_MECHANISMS),
-    ),
+    Rule("MQ_DEFAULT_USER", ("default_user",), _default_user),
+    Rule("MQ_DEFAULT_PASSWORD", ("default_pass",), secret),
+    Rule("MQ_DEFAULT_VHOST", ("default_vhost",), first()),
+    Rule("MQ_DEFAULT_USER_TAGS", ("default_user_tags", "default_user_tags.*"), enabled_names),
+    Rule("MQ_DEFAULT_PERMISSIONS_CONFIGURE", ("default_permissions.configure",), first(syntax.pattern)),
+    Rule("MQ_DEFAULT_PERMISSIONS_WRITE", ("default_permissions.write",), first(syntax.pattern)),
+    Rule("MQ_DEFAULT_PERMISSIONS_READ", ("default_permissions.read",), first(syntax.pattern)),
+    Rule("MQ_EVENT_EXCHANGE", (EVENT_EXCHANGE_PLUGIN,), first(syntax.boolean)),
+    Rule("MQ_LOOPBACK_USERS", ("loopback_users", "loopback_users.*"), enabled_names),
+    Rule("MQ_AUTH_MECHANISMS", ("auth_mechanisms.*", "ssl_options.verify"), _auth_mechanisms),
     Rule("MQ_OAUTH_ISSUER", ("auth_oauth2.issuer", "auth_backends.*"), _oauth_issuer),
-    Rule("MQ_OAUTH_RESOURCE_SERVER_ID", ("auth_oauth2.resource_server_id",), first(), condition=_OAUTH),
-    Rule("MQ_OAUTH_SCOPE_PREFIX", ("auth_oauth2.scope_prefix",), first(), condition=_OAUTH),
-    Rule("MQ_OAUTH_ADDITIONAL_SCOPES_KEY", ("auth_oauth2.additional_scopes_key",), first(), condition=_OAUTH),
+    Rule("MQ_OAUTH_RESOURCE_SERVER_ID", ("auth_oauth2.resource_server_id",), first(), _OAUTH),
+    Rule("MQ_OAUTH_SCOPE_PREFIX", ("auth_oauth2.scope_prefix",), first(), _OAUTH),
+    Rule("MQ_OAUTH_ADDITIONAL_SCOPES_KEY", ("auth_oauth2.additional_scopes_key",), first(), _OAUTH),
     Rule(
         "MQ_OAUTH_PREFERRED_USERNAME_CLAIMS",
         ("auth_oauth2.preferred_username_claims.*",),
         all_values(),
-        condition=_OAUTH,
+        _OAUTH,
     ),
-    Rule("MQ_OAUTH_ALGORITHMS", ("auth_oauth2.algorithms.*",), all_values(), condition=_OAUTH),
-    Rule("MQ_OAUTH_JWKS_URL", ("auth_oauth2.jwks_uri", "auth_oauth2.jwks_url"), first(), condition=_OAUTH),
-    Rule("MQ_OAUTH_CA", ("auth_oauth2.https.cacertfile",), existing_path, condition=_OAUTH),
+    Rule("MQ_OAUTH_ALGORITHMS", ("auth_oauth2.algorithms.*",), all_values(), _OAUTH),
+    Rule("MQ_OAUTH_JWKS_URL", ("auth_oauth2.jwks_uri", "auth_oauth2.jwks_url"), first(), _OAUTH),
+    Rule("MQ_OAUTH_CA", ("auth_oauth2.https.cacertfile",), existing_path, _OAUTH),
     Rule("MQ_DEFINITIONS", _DEFINITIONS, existing_path),
-    Rule("MQ_DEFINITIONS_SKIP_IF_UNCHANGED", ("definitions.skip_if_unchanged",), first(boolean), "no"),
-    Rule("MQ_CLUSTER_NAME", ("cluster_name",), first(), "mqconsole"),
-    Rule(
-        "MQ_DEFAULT_QUEUE_TYPE",
-        ("default_queue_type",),
-        first(choice("classic", "quorum", "stream")),
-        "classic",
-    ),
-    Rule("MQ_HEARTBEAT", ("heartbeat",), limited(0, amqp.MAX_SHORT, "seconds"), "60"),
+    Rule("MQ_DEFINITIONS_SKIP_IF_UNCHANGED", ("definitions.skip_if_unchanged",), first(boolean)),
+    Rule("MQ_CLUSTER_NAME", ("cluster_name",), first()),
+    Rule("MQ_DEFAULT_QUEUE_TYPE", ("default_queue_type",), first(choice("classic", "quorum", "stream"))),
+    Rule("MQ_HEARTBEAT", ("heartbeat",), limited(0, amqp.MAX_SHORT, "seconds")),
     Rule(
         "MQ_FRAME_MAX",
         ("frame_max",),
         limited(amqp.FRAME_MIN_SIZE, amqp.MAX_FRAME_BYTES, "bytes", is_zero_unlimited=True),
-        "131072",
     ),
-    Rule("MQ_CHANNEL_MAX", ("channel_max",), limited(0, amqp.MAX_SHORT, "channels"), "2047"),
-    Rule(
-        "MQ_MAX_MESSAGE_SIZE",
-        ("max_message_size",),
-        limited(1, amqp.MAX_MESSAGE_BYTES, "bytes"),
-        str(amqp.MAX_MESSAGE_BYTES),
-    ),
-    Rule("MQ_MAX_CONNECTIONS", ("connection_max",), _connection_limit, "up to 20000"),
-    Rule("MQ_CONSUMER_TIMEOUT", ("consumer_timeout",), first(_consumer_timeout), "1800000"),
+    Rule("MQ_CHANNEL_MAX", ("channel_max",), limited(0, amqp.MAX_SHORT, "channels")),
+    Rule("MQ_MAX_MESSAGE_SIZE", ("max_message_size",), limited(1, amqp.MAX_MESSAGE_BYTES, "bytes")),
+    Rule("MQ_MAX_CONNECTIONS", ("connection_max",), _connection_limit),
+    Rule("MQ_CONSUMER_TIMEOUT", ("consumer_timeout",), first(_consumer_timeout)),
     Rule("MQ_MACHINE_MEMORY_LIMIT", ("vm_memory_high_watermark.absolute",), first(syntax.size)),
-    Rule("MQ_MEMORY_HIGH_WATERMARK", ("vm_memory_high_watermark.relative",), first(syntax.ratio), "0.4"),
+    Rule("MQ_MEMORY_HIGH_WATERMARK", ("vm_memory_high_watermark.relative",), first(syntax.ratio)),
     Rule("MQ_TOTAL_MEMORY", ("total_memory_available_override_value",), first(syntax.size)),
-    Rule("MQ_DISK_FREE_LIMIT", ("disk_free_limit.absolute",), first(syntax.size), "256 MB for each node"),
+    Rule("MQ_DISK_FREE_LIMIT", ("disk_free_limit.absolute",), first(syntax.size)),
     Rule("MQ_DISK_FREE_RATIO", ("disk_free_limit.relative",), first(syntax.ratio)),
-    Rule("MQ_LOG_CONSOLE", ("log.console",), first(boolean), "no"),
+    Rule("MQ_LOG_CONSOLE", ("log.console",), first(boolean)),
     Rule(
-        "MQ_NODE_LOG_LEVEL",
-        ("log.console.level", "log.file.level", "log.default.level"),
-        first(_LOG_LEVEL),
-        "info",
+        "MQ_NODE_LOG_LEVEL", ("log.console.level", "log.file.level", "log.default.level"), first(_LOG_LEVEL)
     ),
     Rule(
         "MQ_LOG_FORMAT",
         ("log.console.formatter", "log.file.formatter"),
         first(choice("json", plaintext="line")),
-        "line",
     ),
     Rule(
         "MQ_MANAGEMENT_PORT",
         ("management.tcp.port", "management.listener.port", "management.listener.ssl", "management.ssl.port"),
         _management_port,
-        "the AMQP port + 10000",
     ),
     Rule(
         "MQ_MANAGEMENT_LISTEN",
@@ -357,30 +334,22 @@ RULES: Final = (
         ("management.ssl.port", "management.listener.port", "management.listener.ssl"),
         _management_tls_port,
     ),
-    Rule("MQ_MANAGEMENT_TLS_CERT", _management_tls("certfile"), existing_path, condition=_MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_KEY", _management_tls("keyfile"), existing_path, condition=_MANAGEMENT_TLS),
-    Rule(
-        "MQ_MANAGEMENT_TLS_KEY_PASSWORD",
-        _management_tls("password"),
-        secret,
-        condition=_MANAGEMENT_TLS,
-        is_secret=True,
-    ),
-    Rule(
-        "MQ_MANAGEMENT_TLS_VERSIONS", _management_tls("versions.*"), _tls_versions, condition=_MANAGEMENT_TLS
-    ),
-    Rule("MQ_MANAGEMENT_TLS_CIPHERS", _management_tls("ciphers.*"), _tls_ciphers, condition=_MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_CA", _management_tls("cacertfile"), existing_path, condition=_MANAGEMENT_TLS),
+    Rule("MQ_MANAGEMENT_TLS_CERT", _management_tls("certfile"), existing_path, _MANAGEMENT_TLS),
+    Rule("MQ_MANAGEMENT_TLS_KEY", _management_tls("keyfile"), existing_path, _MANAGEMENT_TLS),
+    Rule("MQ_MANAGEMENT_TLS_KEY_PASSWORD", _management_tls("password"), secret, _MANAGEMENT_TLS),
+    Rule("MQ_MANAGEMENT_TLS_VERSIONS", _management_tls("versions.*"), _tls_versions, _MANAGEMENT_TLS),
+    Rule("MQ_MANAGEMENT_TLS_CIPHERS", _management_tls("ciphers.*"), _tls_ciphers, _MANAGEMENT_TLS),
+    Rule("MQ_MANAGEMENT_TLS_CA", _management_tls("cacertfile"), existing_path, _MANAGEMENT_TLS),
     Rule(
         "MQ_MANAGEMENT_TLS_VERIFY",
         _management_tls("verify", "fail_if_no_peer_cert", "cacertfile"),
         _tls_verify,
-        condition=_MANAGEMENT_TLS,
+        _MANAGEMENT_TLS,
     ),
     *FORMATION_RULES,
     Rule("MQ_MANAGEMENT_PATH_PREFIX", ("management.path_prefix",), first()),
     Rule("MQ_MANAGEMENT_MAX_BODY_BYTES", ("management.http.max_body_size",), first(syntax.size)),
     Rule("MQ_PROMETHEUS_PORT", ("prometheus.tcp.listener", "prometheus.tcp.port"), _prometheus_port),
     Rule("MQ_PROMETHEUS_LISTEN", ("prometheus.tcp.ip", "prometheus.tcp.port"), _http_addresses),
-    Rule("MQ_PROMETHEUS_PER_OBJECT", ("prometheus.return_per_object_metrics",), first(boolean), "no"),
+    Rule("MQ_PROMETHEUS_PER_OBJECT", ("prometheus.return_per_object_metrics",), first(boolean)),
 )

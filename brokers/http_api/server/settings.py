@@ -2,31 +2,23 @@
 
 from __future__ import annotations
 
-import re
-import ssl
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, Self
-from urllib.parse import urlsplit
 
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig, offset_port
-from brokers.engine.environment import bool_setting, is_container, list_setting
-from brokers.engine.hosts import MAX_PORT
-from brokers.engine.node.listeners.addresses import ListenAddresses, parse_listen_addresses
-from brokers.engine.node.listeners.tls import VERIFY_MODES, TlsSettings, parse_versions
+from brokers.engine.hosts import MAX_PORT, with_loopback
+from brokers.engine.node.listeners.addresses import parse_listen_addresses
+from brokers.engine.node.listeners.tls import VERSIONS, TlsSettings, verify_mode
+from brokers.environment import Environment
 from brokers.http_api.console.upstream import ConsoleAddress
 
-DEFAULT_MAX_BODY_BYTES: Final = 20_000_000
-"""The default of RabbitMQ's ``management.http.max_body_size``."""
 PROMETHEUS_OFFSET: Final = 10_020
 IPV6_LOOPBACK: Final = "::1"
 
 _ALL_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104  not bound
-_MAX_BODY_BYTES: Final = 1 << 40
-_PATH_PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)*", re.ASCII)
 
 
 class Service(Enum):
@@ -80,15 +72,15 @@ class Settings:
     def parse(cls, environment: Mapping[str, str], host: str) -> Self:
         """Parse the settings of the machine whose cluster address is ``host``. Raises ``ConfigError``."""
         amqp = parse_listen_addresses(environment, host)
-        management = _parse_hosts(environment, "MQ_MANAGEMENT_LISTEN") or amqp
-        prometheus = _parse_hosts(environment, "MQ_PROMETHEUS_LISTEN") or amqp
+        env = Environment(environment)
+        management, prometheus = env.MQ_MANAGEMENT_LISTEN, env.MQ_PROMETHEUS_LISTEN
         hosts = {
-            Service.HTTP: management.plain,
-            Service.HTTPS: management.tls,
-            Service.PROMETHEUS: prometheus.plain,
+            Service.HTTP: with_loopback(management) if management else amqp.plain,
+            Service.HTTPS: with_loopback(management) if management else amqp.tls,
+            Service.PROMETHEUS: with_loopback(prometheus) if prometheus else amqp.plain,
         }
-        ports = {service: _parse_number(environment, service.value, 0, MAX_PORT) for service in Service}
-        tls = _parse_tls(environment)
+        ports = {service: getattr(env, service.value) for service in Service}
+        tls = _parse_tls(env)
         if tls is None:
             if ports[Service.HTTPS]:
                 raise ConfigError(
@@ -96,18 +88,17 @@ class Settings:
                     "MQ_MANAGEMENT_TLS_KEY, or MQ_TLS_CERT and MQ_TLS_KEY"
                 )
             ports[Service.HTTPS] = 0
-        max_body_bytes = _parse_number(environment, "MQ_MANAGEMENT_MAX_BODY_BYTES", 1, _MAX_BODY_BYTES)
-        console_url = environment.get("MQ_CONSOLE_URL", "").strip()
+        console = env.MQ_CONSOLE_URL
         return cls(
             ports,
             hosts,
             tls,
-            _parse_path_prefix(environment),
-            max_body_bytes or DEFAULT_MAX_BODY_BYTES,
-            bool_setting("MQ_PROMETHEUS_PER_OBJECT", environment=environment),
-            serves_console=console_url != "none",
-            console=None if console_url in ("", "none") else _parse_console_url(console_url),
-            is_container=is_container(environment),
+            env.MQ_MANAGEMENT_PATH_PREFIX,
+            env.MQ_MANAGEMENT_MAX_BODY_BYTES,
+            env.MQ_PROMETHEUS_PER_OBJECT,
+            serves_console=console != "none",
+            console=ConsoleAddress(*console) if isinstance(console, tuple) else None,
+            is_container=env.MQ_CONTAINER,
         )
 
     def publishes(self, console: ConsoleAddress) -> bool:
@@ -172,84 +163,25 @@ class Settings:
             yield Listener(node.name, service, IPV6_LOOPBACK, port, is_required=False)
 
 
-def _parse_number(environment: Mapping[str, str], name: str, low: int, high: int) -> int | None:
-    text = environment.get(name, "").strip()
-    if not text:
-        return None
-    if not (text.isascii() and text.isdigit() and low <= int(text) <= high):
-        raise ConfigError(f"{name} must be a number from {low} to {high}, not {text!r}")
-    return int(text)
-
-
-def _parse_hosts(environment: Mapping[str, str], name: str) -> ListenAddresses | None:
-    entries = [entry for part in environment.get(name, "").split(",") if (entry := part.strip(" []"))]
-    for entry in entries:
-        try:
-            ip_address(entry)
-        except ValueError:
-            raise ConfigError(
-                f"{name} must list IP addresses of this machine, such as 0.0.0.0,:: (all) or 10.0.0.5, "
-                f"not {entry!r}"
-            ) from None
-    return parse_listen_addresses({"MQ_AMQP_LISTEN": ",".join(entries)}) if entries else None
-
-
-def _parse_path_prefix(environment: Mapping[str, str]) -> str:
-    text = environment.get("MQ_MANAGEMENT_PATH_PREFIX", "").strip()
-    prefix = f"/{text.strip('/')}".removesuffix("/")
-    if not _PATH_PREFIX.fullmatch(prefix):
-        raise ConfigError(f"MQ_MANAGEMENT_PATH_PREFIX must be a URL path such as /rabbitmq, not {text!r}")
-    return prefix
-
-
-def _parse_console_url(text: str) -> ConsoleAddress:
-    problem = ConfigError(
-        f"MQ_CONSOLE_URL must be none or the console's address, such as http://console:8000, not {text!r}; "
-        "to redirect browsers to a public or HTTPS URL, set MQ_BASE_URL instead"
-    )
-    try:
-        url = urlsplit(text)
-        port = url.port or 80
-        host = (url.hostname or "").encode("idna").decode()
-    except ValueError:
-        raise problem from None
-    if url.scheme != "http" or not host or url.path.strip("/") or url.query or url.username:
-        raise problem
-    return ConsoleAddress(host, port)
-
-
-def _parse_tls(environment: Mapping[str, str]) -> TlsSettings | None:
-    cert, key = environment.get("MQ_MANAGEMENT_TLS_CERT"), environment.get("MQ_MANAGEMENT_TLS_KEY")
-    verify = environment.get("MQ_MANAGEMENT_TLS_VERIFY")
+def _parse_tls(env: Environment) -> TlsSettings | None:
+    cert, key, verify = env.MQ_MANAGEMENT_TLS_CERT, env.MQ_MANAGEMENT_TLS_KEY, env.MQ_MANAGEMENT_TLS_VERIFY
     if bool(cert) != bool(key):
         raise ConfigError("set both MQ_MANAGEMENT_TLS_CERT and MQ_MANAGEMENT_TLS_KEY, or neither")
     if not cert:
         # A listener that is enabled by the AMQP settings must not admit clients that those settings exclude.
-        cert, key = environment.get("MQ_TLS_CERT"), environment.get("MQ_TLS_KEY")
-        verify = verify or environment.get("MQ_TLS_VERIFY")
+        cert, key, verify = env.MQ_TLS_CERT, env.MQ_TLS_KEY, verify or env.MQ_TLS_VERIFY
     if not cert or not key:
         return None
-    ca = environment.get("MQ_MANAGEMENT_TLS_CA") or environment.get("MQ_TLS_CA")
-    mode = VERIFY_MODES.get(verify or ("optional" if ca else "none"))
-    if mode is None:
-        raise ConfigError(f"MQ_MANAGEMENT_TLS_VERIFY must be none, optional or required, not {verify!r}")
-    if mode != ssl.CERT_NONE and not ca:
-        raise ConfigError(f"client certificates are {verify}, but no CA is set; set MQ_MANAGEMENT_TLS_CA")
-
-    def variable(option: str) -> str:
-        """Return the management API's own variable for ``option`` if it is set, or that of AMQP."""
-        own = f"MQ_MANAGEMENT_TLS_{option}"
-        return own if environment.get(own) else f"MQ_TLS_{option}"
-
+    ca = env.MQ_MANAGEMENT_TLS_CA or env.MQ_TLS_CA
     return TlsSettings(
         Path(cert),
         Path(key),
         Path(ca) if ca else None,
-        mode,
+        verify_mode(verify, ca, "MQ_MANAGEMENT_TLS_CA"),
         login_from="",
         port=0,
-        versions=parse_versions(variable("VERSIONS"), environment),
-        ciphers=list_setting(variable("CIPHERS"), (), (), environment),
-        key_password=environment.get(variable("KEY_PASSWORD"), ""),
-        prefix=variable("CERT").removesuffix("TLS_CERT"),
+        versions=tuple(VERSIONS[name] for name in env.MQ_MANAGEMENT_TLS_VERSIONS or env.MQ_TLS_VERSIONS),
+        ciphers=env.MQ_MANAGEMENT_TLS_CIPHERS or env.MQ_TLS_CIPHERS,
+        key_password=env.MQ_MANAGEMENT_TLS_KEY_PASSWORD or env.MQ_TLS_KEY_PASSWORD,
+        prefix="MQ_MANAGEMENT_" if env.MQ_MANAGEMENT_TLS_CERT else "MQ_",
     )

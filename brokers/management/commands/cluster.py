@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from argparse import ArgumentParser
 from collections.abc import Collection, Sequence
@@ -17,9 +16,9 @@ from brokers.engine.control.protocol import ControlError
 from brokers.engine.control.rows import Node, parse_row
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.credentials import Credential
-from brokers.engine.environment import port_setting
+from brokers.environment import env
 from brokers.management import lifecycle
-from brokers.management.standalone import CommandError, StandaloneCommand, configured_nodes
+from brokers.management.standalone import CommandError, StandaloneCommand
 from brokers.management.subcommands import Subcommands
 from brokers.supervisor import http_api
 from brokers.supervisor.attach import attach, is_attached
@@ -175,7 +174,7 @@ class Command(StandaloneCommand):
         from brokers.nodes.operations.shrink import shrink
 
         has_nodes = ClusterConfig.path(home).exists() and not is_attached(home)
-        config = attach(home) if os.environ.get("MQ_PEERS") and not has_nodes else ClusterConfig.load(home)
+        config = attach(home) if env.MQ_PEERS and not has_nodes else ClusterConfig.load(home)
         hosts = {normalize_host(host) for host in keep}
         try:
             shrink(
@@ -282,9 +281,9 @@ def _add_layout_options(parser: ArgumentParser) -> None:
 def _layout(options: dict[str, Any]) -> tuple[int | None, int | None, str | None]:
     """Return the number of local nodes, the first AMQP port and the address of this machine."""
     return (
-        configured_nodes() if options["nodes"] is None else options["nodes"],
-        port_setting("MQ_AMQP_PORT") if options["amqp_port"] is None else options["amqp_port"],
-        os.environ.get("MQ_HOST") or None,
+        env.MQ_NODES if options["nodes"] is None else options["nodes"],
+        env.MQ_AMQP_PORT if options["amqp_port"] is None else options["amqp_port"],
+        env.MQ_HOST,
     )
 
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 from brokers.engine.config import ConfigError
-from brokers.engine.environment import port_setting
-from brokers.management.standalone import CommandError, LineWriter, StandaloneCommand, configured_nodes
+from brokers.environment import env
+from brokers.management.standalone import CommandError, LineWriter, StandaloneCommand
 from brokers.supervisor.console import web_address
 from brokers.supervisor.home import HomeError
 from brokers.supervisor.stack import Options, run_stack
@@ -31,9 +30,9 @@ def run(home: Path, *, demo: bool = False) -> None:
     try:
         options = Options(
             home=home,
-            nodes=configured_nodes(),
-            amqp_port=port_setting("MQ_AMQP_PORT"),
-            host=os.environ.get("MQ_HOST") or None,
+            nodes=env.MQ_NODES,
+            amqp_port=env.MQ_AMQP_PORT,
+            host=env.MQ_HOST,
             web=web_address(),
             demo=demo,
         )

@@ -21,6 +21,7 @@ from brokers.backups.keys import Keys
 from brokers.backups.manifest import Manifest, read_manifest
 from brokers.backups.operations.backup import BackUp
 from brokers.backups.store import Store
+from brokers.environment import env
 from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
@@ -163,7 +164,7 @@ def _install_secret_key(manifest: Manifest, saved_key: str | None) -> None:
         raise CommandError(
             f"Backup {manifest.name} needs the MQ_SECRET_KEY of the console that made it. Set it and try again."
         )
-    if os.environ.get("MQ_SECRET_KEY"):
+    if env.MQ_SECRET_KEY:
         raise CommandError(
             f"Backup {manifest.name} contains its own secret key. Unset MQ_SECRET_KEY and try again."
         )

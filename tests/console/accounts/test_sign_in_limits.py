@@ -163,7 +163,7 @@ def test_password_change_is_limited(victim: User) -> None:
 def test_api_reauthentication_is_limited_and_bad_keys_do_not_block_good_ones(
     victim: User, settings: Any
 ) -> None:
-    settings.MQ_API_FAILURES = 1
+    settings.API_FAILURES_PER_MINUTE = 1
     _, key = ApiToken.issue(victim, "deploy", "admin", timezone.now() + timedelta(days=1))
     client = Client(headers={"Authorization": f"Bearer {key}"})
     for password in (*["wrong"] * LIMIT, PASSWORD):

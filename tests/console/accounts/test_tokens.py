@@ -246,7 +246,7 @@ def test_invalid_json_body_is_rejected(api: Callable[..., ApiClient]) -> None:
 
 
 def test_requests_are_rate_limited(api: Callable[..., ApiClient], settings: Any) -> None:
-    settings.MQ_API_RATE, settings.MQ_API_FAILURES = 5, 3
+    settings.MQ_API_RATE, settings.API_FAILURES_PER_MINUTE = 5, 3
     api_client = api("read")
     codes = [api_client.get("/api/v1/clusters").status_code for _ in range(20)]
     assert codes[:5] == [200] * 5

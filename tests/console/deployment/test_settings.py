@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.test import Client
 
@@ -20,7 +19,7 @@ from brokers.adapters.types import Node
 from brokers.engine.config import ClusterConfig
 from brokers.http_api.console.signature import SIGNATURE_HEADER
 from brokers.models import Cluster
-from mqconsole import environment
+from brokers.supervisor.private_files import read_or_create_secret
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -52,39 +51,14 @@ def test_settings_survive_url_characters_in_the_path_and_foreign_celery_variable
     assert "redis" not in result.stdout
 
 
-@pytest.mark.parametrize(("raw", "value"), [("yes", True), ("1", True), ("off", False), ("", False)])
-def test_boolean_variable_is_parsed(monkeypatch: pytest.MonkeyPatch, raw: str, value: bool) -> None:
-    monkeypatch.setenv("MQ_X", raw)
-    assert environment.get_bool("MQ_X", not value) is value
-
-
-def test_invalid_value_error_names_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MQ_X", "maybe")
-    with pytest.raises(ImproperlyConfigured, match="MQ_X is 'maybe'"):
-        environment.get_bool("MQ_X")
-    with pytest.raises(ImproperlyConfigured, match="MQ_X is 'maybe'; set it to a whole number"):
-        environment.get_int("MQ_X", 1, 1, 9)
-    monkeypatch.setenv("MQ_X", "70000")
-    with pytest.raises(ImproperlyConfigured, match="from 1 to 65535"):
-        environment.get_int("MQ_X", 1, 1, 65535)
-
-
 def test_secret_is_generated_once_with_owner_only_permissions(tmp_path: Path) -> None:
     path = tmp_path / "home" / "secret"
     with ThreadPoolExecutor(8) as pool:
-        secrets = set(pool.map(lambda _: environment.get_or_create_secret("MQ_NONE", path), range(32)))
+        secrets = set(pool.map(lambda _: read_or_create_secret(path), range(32)))
     assert len(secrets) == 1
     assert len(secrets.pop()) > 40
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [entry.name for entry in path.parent.iterdir()] == ["secret"]
-
-
-def test_secret_from_the_environment_is_not_written_to_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("MQ_GIVEN", "abc")
-    assert environment.get_or_create_secret("MQ_GIVEN", tmp_path / "secret") == "abc"
-    assert not (tmp_path / "secret").exists()
 
 
 def evaluate(home: Path, expression: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -95,6 +69,11 @@ def evaluate(home: Path, expression: str, **variables: str) -> subprocess.Comple
 def test_wildcard_host_reaches_no_link_and_closes_anonymous_metrics(tmp_path: Path) -> None:
     result = evaluate(tmp_path, "settings.MQ_BASE_URL, settings.MQ_METRICS_ALLOWED", MQ_ALLOWED_HOSTS="*")
     assert result.stdout == "http://localhost:15672 []\n", result.stderr
+
+
+def test_secret_from_the_environment_is_not_written_to_disk(tmp_path: Path) -> None:
+    assert evaluate(tmp_path, "settings.SECRET_KEY", MQ_SECRET_KEY="abc").stdout == "abc\n"
+    assert not (tmp_path / "secret-key").exists()
 
 
 def test_database_password_comes_from_a_file(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ def test_cluster_listen_replaces_the_default_and_keeps_loopback(monkeypatch: pyt
     assert local_address("10.0.0.1") == "127.0.0.1"
     assert cluster_bind_addresses("127.0.0.1") == ("127.0.0.1",)  # This port has no TLS.
     monkeypatch.setenv("MQ_CLUSTER_LISTEN", "mq1")
-    with pytest.raises(ConfigError, match="MQ_CLUSTER_LISTEN must list IP addresses"):
+    with pytest.raises(ConfigError, match="MQ_CLUSTER_LISTEN is 'mq1'; set it to a list of IP"):
         cluster_bind_addresses("mq1")
 
 

@@ -13,10 +13,8 @@ from email.utils import format_datetime
 from typing import Any
 
 import pytest
-from django.core.exceptions import ImproperlyConfigured
 
 from monitoring.notifications import chat, chat_process, message, webhook
-from mqconsole import environment
 
 KEY = uuid.UUID(int=7)
 
@@ -196,35 +194,3 @@ def test_apprise_runs_in_a_process_without_secrets(monkeypatch: pytest.MonkeyPat
 
 
 # --- the mail server ----------------------------------------------------------------------------------
-
-
-def test_smtp_url_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("MQ_SMTP_URL", raising=False)
-    assert environment.get_mail_server("MQ_SMTP_URL").host == ""
-    monkeypatch.setenv("MQ_SMTP_URL", "smtp://me%40example.com:p%3Ass@mail.example.com")
-    server = environment.get_mail_server("MQ_SMTP_URL")
-    assert (server.host, server.port, server.user, server.password) == (
-        "mail.example.com",
-        587,
-        "me@example.com",
-        "p:ss",
-    )
-    assert (server.starttls, server.tls) == (True, False)
-    assert "p:ss" not in repr(server)
-    monkeypatch.setenv("MQ_SMTP_URL", "smtps://mail.example.com:4650")
-    assert environment.get_mail_server("MQ_SMTP_URL") == environment.MailServer(
-        "mail.example.com", 4650, tls=True
-    )
-    monkeypatch.setenv("MQ_SMTP_URL", "smtp+plain://127.0.0.1")
-    assert environment.get_mail_server("MQ_SMTP_URL") == environment.MailServer("127.0.0.1", 25)
-
-
-@pytest.mark.parametrize(
-    "text",
-    ["mail.example.com:25", "http://mail.example.com", "smtp://", "smtp://h:99999", "smtp://u:hunter2@:x"],
-)
-def test_invalid_smtp_url_error_omits_password(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    monkeypatch.setenv("MQ_SMTP_URL", text)
-    with pytest.raises(ImproperlyConfigured) as caught:
-        environment.get_mail_server("MQ_SMTP_URL")
-    assert "hunter2" not in str(caught.value)

@@ -14,7 +14,7 @@ from brokers.engine.core.metadata.placement import (
 )
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.environment import int_setting
+from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.scheduler import Scheduler
 
-DEFAULT_BALANCE_AFTER_S = 30
-"""Default for ``MQ_BALANCE_AFTER``: how long a node must be reachable before leaders are moved to it."""
 MOVES_PER_ROUND = 10
 """Maximum number of leadership transfers per round. They run sequentially."""
 ROUND_INTERVAL_S = 1.0
@@ -55,7 +53,7 @@ class Balancer:
         self._calls = calls
         self._queues = queues
         self._disks = disks
-        self._balance_after_s = int_setting("MQ_BALANCE_AFTER", DEFAULT_BALANCE_AFTER_S, "seconds")
+        self._balance_after_s = env.MQ_BALANCE_AFTER
         self._reachable_since: dict[int, float] = {}
         self._retry_at: dict[int, float] = {}
         self._slow_nodes: set[int] = set()

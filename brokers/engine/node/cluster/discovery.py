@@ -15,14 +15,13 @@ from brokers.engine.core.formation import KnownNode, Member
 from brokers.engine.files import write_atomically
 from brokers.engine.node.cluster.peers import SUSPECT_AFTER_S, Peers
 from brokers.engine.node.cluster.rpc import Api
+from brokers.environment import MAX_REJOIN_DELAY_S
 
 if TYPE_CHECKING:
     from brokers.engine.core.lease import TopologyLease
     from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.node.local_node import LocalNode
 
-MAX_REJOIN_DELAY_S: Final = 86_400
-"""Older removals are forgotten."""
 _REMOVALS_FILE: Final = "removals.json"
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from brokers.engine.core.lease import LEASE_S, TopologyLease
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.environment import int_setting
+from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
@@ -18,10 +18,6 @@ if TYPE_CHECKING:
     from brokers.engine.node.local_node import LocalNode
     from brokers.engine.node.scheduler import Scheduler
 
-DEFAULT_TIMEOUT_S = 9
-"""Default for ``MQ_ISOLATION_TIMEOUT``. Leaves time to close all connections within 10 s of a partition."""
-MIN_TIMEOUT_S = 3
-"""A broken link is detected after 2 s. A relay needs time to replace it."""
 REFUSE_AFTER_FRACTION = 0.7
 """Pending requests fail after this fraction of the timeout.
 
@@ -56,11 +52,7 @@ class Isolation:
         self._replication = replication
         self._lease = lease
         self._connections = connections
-        self.timeout_s = int_setting("MQ_ISOLATION_TIMEOUT", DEFAULT_TIMEOUT_S, "seconds")
-        if self.timeout_s < MIN_TIMEOUT_S:
-            raise ValueError(
-                f"MQ_ISOLATION_TIMEOUT must be at least {MIN_TIMEOUT_S} seconds, not {self.timeout_s}"
-            )
+        self.timeout_s = env.MQ_ISOLATION_TIMEOUT
         self._majority_heard_at = self._scheduler.awake()
         self.is_isolated = False
 

@@ -19,9 +19,7 @@ from brokers.engine import resolver
 from brokers.engine.config import (
     INVITATIONS,
     LOOPBACK,
-    MAX_NODES,
     REMOVALS,
-    ZONE_PATTERN,
     ClusterConfig,
     ConfigError,
     NodeConfig,
@@ -48,6 +46,7 @@ from brokers.engine.node.cluster.discovery import record_removals
 from brokers.engine.node.cluster.peers import JSON, Peers
 from brokers.engine.node.cluster.rpc import Api, Calls, Committer
 from brokers.engine.node_names import name_for_host, numbered_name
+from brokers.environment import MAX_NODES, ZONE_PATTERN
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata

@@ -23,12 +23,11 @@ from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.passwords import SALT_BYTES, hash_password
 from brokers.engine.core.metadata.state import TRAFFIC_CONTROL_FORMAT
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, NodeInfo, Permission
-from brokers.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.engine.core.routing.patterns import check_pattern
-from brokers.engine.environment import bool_setting, choice_setting, list_setting
 from brokers.engine.files import write_atomically
 from brokers.engine.management.dry_run import DryRun
 from brokers.engine.node.local_node import LocalNode
+from brokers.environment import env
 
 LOCK_POLL_INTERVAL_S: Final = 0.05
 RETRY_INTERVAL_S: Final = 1.0
@@ -70,7 +69,7 @@ class DefaultAccess:
     @classmethod
     def from_environment(cls) -> DefaultAccess:
         """Read the variables. Raise ``ConfigError`` for a value with which the cluster could not be created."""
-        user, vhost = os.environ.get("MQ_DEFAULT_USER") or "guest", os.environ.get("MQ_DEFAULT_VHOST") or "/"
+        user, vhost = env.MQ_DEFAULT_USER, env.MQ_DEFAULT_VHOST
         if user == CONSOLE_USER:
             raise ConfigError(
                 f"MQ_DEFAULT_USER is {user!r}, which is reserved for the console; use another name"
@@ -84,15 +83,8 @@ class DefaultAccess:
             _read_pattern("MQ_DEFAULT_PERMISSIONS_WRITE"),
             _read_pattern("MQ_DEFAULT_PERMISSIONS_READ"),
         )
-        return cls(
-            ""
-            if os.environ.get("MQ_DEFINITIONS")
-            else user,  # As in RabbitMQ, the definitions name all users.
-            os.environ.get("MQ_DEFAULT_PASSWORD") or "guest",
-            vhost,
-            list_setting("MQ_DEFAULT_USER_TAGS", ("administrator",)),
-            permission,
-        )
+        user = "" if env.MQ_DEFINITIONS else user  # As in RabbitMQ, the definitions name all users.
+        return cls(user, env.MQ_DEFAULT_PASSWORD, vhost, env.MQ_DEFAULT_USER_TAGS, permission)
 
     def bootstrap_command(self, cluster_id: str, nodes: Sequence[NodeInfo]) -> commands.Command:
         """Return the one command that creates the cluster and its user, so that no other user ever exists.
@@ -105,7 +97,7 @@ class DefaultAccess:
 
 
 def _read_pattern(variable: str) -> str:
-    pattern = os.environ.get(variable) or ".*"
+    pattern: str = getattr(env, variable)
     try:
         check_pattern(pattern)
     except AmqpError as error:
@@ -115,10 +107,9 @@ def _read_pattern(variable: str) -> str:
 
 def read_definitions() -> dict[Path, dict[str, Any]]:
     """Return the documents in the file or directory ``MQ_DEFINITIONS``. May raise ``ConfigError``."""
-    configured = os.environ.get("MQ_DEFINITIONS")
-    if not configured:
+    if not env.MQ_DEFINITIONS:
         return {}
-    documents, path = {}, Path(configured)
+    documents, path = {}, Path(env.MQ_DEFINITIONS)
     try:
         files = sorted(file for file in path.iterdir() if file.suffix == ".json") if path.is_dir() else [path]
         for path in files:
@@ -137,8 +128,7 @@ async def check_definitions(documents: dict[Path, dict[str, Any]], warn: Warn, *
     With ``has_cluster``, a reference to an object that they do not define only gets a warning.
     """
     bootstrap = DefaultAccess.from_environment().bootstrap_command("dry-run", [NodeInfo(1, "node1", {})])
-    queue_type = choice_setting("MQ_DEFAULT_QUEUE_TYPE", QUEUE_TYPES, "classic")
-    dry_run = DryRun(bootstrap, queue_type, has_other_definitions=has_cluster)
+    dry_run = DryRun(bootstrap, env.MQ_DEFAULT_QUEUE_TYPE, has_other_definitions=has_cluster)
     for path, document in documents.items():
         await _import(dry_run.call, path, document, warn)
     for reason in dict.fromkeys(dry_run.missing):
@@ -151,7 +141,7 @@ class StartupDefinitions:
     def __init__(self, local: LocalNode) -> None:
         self._local = local
         self._documents = read_definitions()
-        self._skips_unchanged = bool_setting("MQ_DEFINITIONS_SKIP_IF_UNCHANGED")
+        self._skips_unchanged = env.MQ_DEFINITIONS_SKIP_IF_UNCHANGED
         self._record_path = local.config.folder / IMPORTED_DEFINITIONS
         self._record_at_start = self._read_record() if self._documents else ""
 

@@ -16,9 +16,9 @@ from functools import cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
-from brokers.engine.environment import bool_setting
 from brokers.engine.hosts import default_bind_addresses, is_ip_address, with_loopback
 from brokers.engine.node.listeners import tls
+from brokers.environment import Environment
 
 _TLS_SCHEME = "amqps://"
 _PROBE_ADDRESSES = {4: "192.0.2.1", 6: "2001:db8::1"}
@@ -48,33 +48,22 @@ class ListenAddresses:
 
 def parse_listen_addresses(environment: Mapping[str, str], host: str = LOOPBACK) -> ListenAddresses:
     """Parse the settings of the machine ``host``. Raise ``ConfigError``."""
-    configured = environment.get("MQ_AMQP_LISTEN") or ",".join(default_bind_addresses(host))
-    requires_tls = not bool_setting("MQ_AMQP_PLAIN", True, environment)
-    if requires_tls and not environment.get("MQ_TLS_CERT"):
+    env = Environment(environment)
+    requires_tls = not env.MQ_AMQP_PLAIN
+    if requires_tls and not env.MQ_TLS_CERT:
         raise ConfigError(
             "MQ_AMQP_PLAIN=no (listeners.tcp = none) leaves no port for clients; configure a TLS listener"
         )
-    plain_and_tls: list[IPv4Address | IPv6Address] = []
-    tls_only: list[IPv4Address | IPv6Address] = []
-    for entry in filter(None, (part.strip() for part in configured.split(","))):
-        try:
-            address = ip_address(entry.removeprefix(_TLS_SCHEME).strip("[]"))
-        except ValueError:
-            raise ConfigError(
-                "MQ_AMQP_LISTEN must list IP addresses of this machine, such as 0.0.0.0,:: (all) or "
-                f"10.0.0.5, not {entry!r}"
-            ) from None
-        if entry.startswith(_TLS_SCHEME) and not environment.get("MQ_TLS_CERT"):
-            raise ConfigError(f"MQ_AMQP_LISTEN contains {entry}, which requires MQ_TLS_CERT and MQ_TLS_KEY")
-        (tls_only if requires_tls or entry.startswith(_TLS_SCHEME) else plain_and_tls).append(address)
-    advertised_host = environment.get("MQ_AMQP_HOST", "").strip() or _advertised_host(
-        [*plain_and_tls, *tls_only], host
-    )
+    entries = env.MQ_AMQP_LISTEN or [(ip_address(text), False) for text in default_bind_addresses(host)]
+    plain = [address for address, is_tls_only in entries if not (is_tls_only or requires_tls)]
+    tls_only = [address for address, is_tls_only in entries if is_tls_only or requires_tls]
+    if tls_only and not env.MQ_TLS_CERT:
+        raise ConfigError(
+            f"MQ_AMQP_LISTEN has amqps://{tls_only[0]}, which requires MQ_TLS_CERT and MQ_TLS_KEY"
+        )
+    advertised_host = env.MQ_AMQP_HOST or _advertised_host(plain + tls_only, host)
     return ListenAddresses(
-        with_loopback(plain_and_tls),
-        with_loopback([*plain_and_tls, *tls_only]),
-        advertised_host,
-        requires_tls,
+        with_loopback(plain), with_loopback(plain + tls_only), advertised_host, requires_tls
     )
 
 

@@ -20,20 +20,13 @@ from typing import TYPE_CHECKING, cast
 
 from brokers.engine.control.gate import Admission, Gate
 from brokers.engine.core.amqp.connection import Connection
-from brokers.engine.core.amqp.constants import (
-    ALL_MECHANISMS,
-    FRAME_MIN_SIZE,
-    MAX_FRAME_BYTES,
-    MAX_MESSAGE_BYTES,
-    MAX_SHORT,
-    ConnectionSettings,
-)
-from brokers.engine.environment import bool_setting, int_setting, list_setting
+from brokers.engine.core.amqp.constants import ConnectionSettings
 from brokers.engine.node.listeners import addresses as listener_addresses
 from brokers.engine.node.listeners import oauth_settings
 from brokers.engine.node.listeners.proxied import ProxiedProtocol
 from brokers.engine.node.listeners.tls import TlsCertificates, from_environment
 from brokers.engine.safe_log import unauthenticated_log
+from brokers.environment import env
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -53,8 +46,6 @@ It also limits each write, because the transport copies the data.
 """
 STOP_READING_ABOVE_BYTES = 64 << 20
 """Above this many unsent bytes, the node also stops reading from the socket."""
-DEFAULT_SEND_TIMEOUT_S = 15
-"""A client must accept some of its pending output within this time (RabbitMQ's send_timeout)."""
 LINGER_TIMEOUT_S = 3.0
 """Time for a client to read the final frames and close its side. RabbitMQ allows 30 s."""
 
@@ -442,7 +433,7 @@ class ListenerConfig:
             connection = replace(connection, handshake_frame_max=frame_max)
         tls_settings = from_environment(config, me)
         tls = None if tls_settings is None else TlsCertificates(tls_settings)
-        return cls(addresses, connection, max_connections(), tls, oauth, bool_setting("MQ_PROXY_PROTOCOL"))
+        return cls(addresses, connection, max_connections(), tls, oauth, env.MQ_PROXY_PROTOCOL)
 
 
 class AmqpListener:
@@ -527,24 +518,21 @@ def max_connections() -> int:
     """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     default = MAX_CONNECTIONS if descriptors < 0 else max(1, min(MAX_CONNECTIONS, descriptors * 4 // 5))
-    return int_setting("MQ_MAX_CONNECTIONS", default, "connections")
+    return default if env.MQ_MAX_CONNECTIONS is None else env.MQ_MAX_CONNECTIONS
 
 
 def amqp_gate(max_open: int) -> Gate:
     """Return the connection limiter that the AMQP and AMQPS ports share."""
-    per_address = int_setting("MQ_MAX_HANDSHAKES_PER_ADDRESS", MAX_HANDSHAKES_PER_ADDRESS, "connections")
-    return Gate("AMQP", 2 * per_address, per_address, max_open)
+    return Gate("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
 
 
 def connection_settings() -> ConnectionSettings:
     """Return the connection settings, with unpredictable server-generated names."""
-    defaults = ConnectionSettings(token=lambda: secrets.token_urlsafe(16))
-    return replace(
-        defaults,
-        heartbeat=int_setting("MQ_HEARTBEAT", defaults.heartbeat, "seconds", 0, MAX_SHORT),
-        frame_max=int_setting("MQ_FRAME_MAX", defaults.frame_max, "bytes", FRAME_MIN_SIZE, MAX_FRAME_BYTES),
-        channel_max=int_setting("MQ_CHANNEL_MAX", defaults.channel_max, "channels", 0, MAX_SHORT),
-        max_message_size=int_setting("MQ_MAX_MESSAGE_SIZE", MAX_MESSAGE_BYTES, "bytes", 1, MAX_MESSAGE_BYTES),
-        mechanisms=list_setting("MQ_AUTH_MECHANISMS", ALL_MECHANISMS, ALL_MECHANISMS),
-        send_timeout=int_setting("MQ_SEND_TIMEOUT", DEFAULT_SEND_TIMEOUT_S, "seconds"),
+    return ConnectionSettings(
+        token=lambda: secrets.token_urlsafe(16),
+        heartbeat=env.MQ_HEARTBEAT,
+        frame_max=env.MQ_FRAME_MAX,
+        channel_max=env.MQ_CHANNEL_MAX,
+        max_message_size=env.MQ_MAX_MESSAGE_SIZE,
+        mechanisms=env.MQ_AUTH_MECHANISMS,
     )

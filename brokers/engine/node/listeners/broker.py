@@ -43,7 +43,6 @@ from brokers.engine.core.metadata.policies import MAX_CHANNELS, MAX_CONNECTIONS
 from brokers.engine.core.metadata.state_machine import Metadata, Result
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DEFAULT_EXCHANGE, QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.core.routing.budget import WorkBudget
 from brokers.engine.core.routing.consistent_hash import lazy_headers
@@ -54,7 +53,6 @@ from brokers.engine.core.routing.traffic import PublishTraffic
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.core.session.stream import check_reader
 from brokers.engine.credentials import Keyring
-from brokers.engine.environment import bool_setting, choice_setting
 from brokers.engine.node.cluster.lost_nodes import depends_on_absent_node
 from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.listeners.client_activity import ClientActivity
@@ -80,6 +78,7 @@ from brokers.engine.node.queues.targets import (
     SampledTarget,
     pin_target,
 )
+from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.core.lease import TopologyLease
@@ -205,9 +204,9 @@ class NodeBroker:
         self.flow = flow
         self.memory = input_memory
         self.slice = time_slice
-        self.default_queue_type = choice_setting("MQ_DEFAULT_QUEUE_TYPE", QUEUE_TYPES, "classic")
+        self.default_queue_type = env.MQ_DEFAULT_QUEUE_TYPE
         """The type of new queues that are declared without one, in vhosts that have no default."""
-        self._is_event_exchange_enabled = bool_setting("MQ_EVENT_EXCHANGE")
+        self._is_event_exchange_enabled = env.MQ_EVENT_EXCHANGE
         self.counters = Counters()
         self.traffic = PublishTraffic()
         self.activity = ClientActivity(clock.now)

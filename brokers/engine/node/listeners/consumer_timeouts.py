@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.unacked import DEFAULT_ACK_TIMEOUT_MS
 from brokers.engine.core.session.stream import OFFSET_ARGUMENT
-from brokers.engine.environment import int_setting
+from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.node.listeners.amqp import ClientSockets
@@ -28,7 +28,7 @@ class AckTimeouts:
     def __init__(self, queues: Queues, sockets: ClientSockets) -> None:
         self._queues = queues
         self._sockets = sockets
-        self._default_timeout_ms = int_setting("MQ_CONSUMER_TIMEOUT", DEFAULT_ACK_TIMEOUT_MS, "milliseconds")
+        self._default_timeout_ms = env.MQ_CONSUMER_TIMEOUT
         self._next_check_at = 0.0
         self._max_interval_s = self._interval_s = min(
             MAX_CHECK_INTERVAL_S, (self._default_timeout_ms or DEFAULT_ACK_TIMEOUT_MS) / 4000

@@ -20,8 +20,8 @@ from brokers.engine.core.metadata.login_throttle import LoginThrottle, source_ke
 from brokers.engine.core.metadata.passwords import DUMMY_HASH, verify_password
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.credentials import Keyring
-from brokers.engine.environment import list_setting
 from brokers.engine.safe_log import unauthenticated_log
+from brokers.environment import env
 
 MAX_CACHED_LOGINS = 10_000
 
@@ -49,7 +49,7 @@ class Logins:
         """``console`` holds the accepted passwords of the console's own user."""
         self._metadata = metadata
         self._console = console
-        self._loopback_users = {*list_setting("MQ_LOOPBACK_USERS", ("guest",)), CONSOLE_USER}
+        self._loopback_users = {*env.MQ_LOOPBACK_USERS, CONSOLE_USER}
         self._guest_check = ("", False)
         """The last checked password hash of guest, and whether it is that of the default password."""
         self._console_logins: WeakKeyDictionary[Connection, bytes] = WeakKeyDictionary()

@@ -17,13 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig
-from brokers.engine.environment import list_setting
+from brokers.environment import Environment
 
 RELOAD_INTERVAL_S = 2.0
 
-VERIFY_MODES = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
-_VERSIONS = {"tlsv1.2": ssl.TLSVersion.TLSv1_2, "tlsv1.3": ssl.TLSVersion.TLSv1_3}
-_DISTINGUISHED, _COMMON = "distinguished_name", "common_name"
+_VERIFY_MODES = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
+VERSIONS = {"tlsv1.2": ssl.TLSVersion.TLSv1_2, "tlsv1.3": ssl.TLSVersion.TLSv1_3}
 _ATTRIBUTE_NAMES = {
     "commonName": "CN",
     "countryName": "C",
@@ -59,7 +58,7 @@ class TlsSettings:
     verify: ssl.VerifyMode
     login_from: str
     port: int
-    versions: tuple[ssl.TLSVersion, ...] = tuple(_VERSIONS.values())
+    versions: tuple[ssl.TLSVersion, ...] = tuple(VERSIONS.values())
     ciphers: tuple[str, ...] = ()
     """OpenSSL's names of the cipher suites for TLS 1.2, or empty for the defaults."""
     key_password: str = field(default="", repr=False)
@@ -97,7 +96,7 @@ class TlsSettings:
         subject = certificate.get("subject") if certificate else None
         if not isinstance(subject, tuple):
             return ""
-        return common_name(subject) if self.login_from == _COMMON else distinguished_name(subject)
+        return common_name(subject) if self.login_from == "common_name" else distinguished_name(subject)
 
 
 class TlsCertificates:
@@ -153,48 +152,36 @@ def tls_settings(config: ClusterConfig, me: NodeConfig, environment: Mapping[str
     from the one below the first node's AMQP port (5671, 5670, 5669 for 5672, 5673, 5674), because the ports
     above it are in use. They also do if ``MQ_AMQPS_PORT`` is that port, as in most RabbitMQ configurations.
     """
-    names = {key: environment.get(f"MQ_TLS_{key}", "") for key in ("CERT", "KEY", "CA", "VERIFY")}
-    if not names["CERT"] and not names["KEY"]:
-        if any(names.values()):
-            raise ConfigError("MQ_TLS_CA and MQ_TLS_VERIFY require MQ_TLS_CERT and MQ_TLS_KEY")
+    env = Environment(environment)
+    if not (env.MQ_TLS_CERT or env.MQ_TLS_KEY or env.MQ_TLS_CA or env.MQ_TLS_VERIFY):
         return None
-    if not names["CERT"] or not names["KEY"]:
+    if not env.MQ_TLS_CERT or not env.MQ_TLS_KEY:
         raise ConfigError("TLS requires both MQ_TLS_CERT and MQ_TLS_KEY, each the path of a PEM file")
-    verify = names["VERIFY"] or ("optional" if names["CA"] else "none")
-    if verify not in VERIFY_MODES:
-        raise ConfigError(f"MQ_TLS_VERIFY must be none, optional or required, not {verify!r}")
-    if verify != "none" and not names["CA"]:
-        raise ConfigError(
-            f"MQ_TLS_VERIFY={verify} needs MQ_TLS_CA, the CA that signs the client certificates"
-        )
-    login_from = environment.get("MQ_TLS_LOGIN_FROM", "") or _DISTINGUISHED
-    if login_from not in (_DISTINGUISHED, _COMMON):
-        raise ConfigError(f"MQ_TLS_LOGIN_FROM must be {_DISTINGUISHED} or {_COMMON}, not {login_from!r}")
     return TlsSettings(
-        Path(names["CERT"]),
-        Path(names["KEY"]),
-        Path(names["CA"]) if names["CA"] else None,
-        VERIFY_MODES[verify],
-        login_from,
-        _port(config, me, environment.get("MQ_AMQPS_PORT", "")),
-        parse_versions("MQ_TLS_VERSIONS", environment),
-        list_setting("MQ_TLS_CIPHERS", (), (), environment),
-        environment.get("MQ_TLS_KEY_PASSWORD", ""),
+        Path(env.MQ_TLS_CERT),
+        Path(env.MQ_TLS_KEY),
+        Path(env.MQ_TLS_CA) if env.MQ_TLS_CA else None,
+        verify_mode(env.MQ_TLS_VERIFY, env.MQ_TLS_CA, "MQ_TLS_CA"),
+        env.MQ_TLS_LOGIN_FROM,
+        _port(config, me, env.MQ_AMQPS_PORT),
+        tuple(VERSIONS[name] for name in env.MQ_TLS_VERSIONS),
+        env.MQ_TLS_CIPHERS,
+        env.MQ_TLS_KEY_PASSWORD,
     )
 
 
-def parse_versions(variable: str, environment: Mapping[str, str]) -> tuple[ssl.TLSVersion, ...]:
-    """Return the TLS versions that ``variable`` lists, by default all supported ones. Raise ``ConfigError``."""
-    return tuple(_VERSIONS[name] for name in list_setting(variable, [*_VERSIONS], [*_VERSIONS], environment))
+def verify_mode(verify: str, ca: str, ca_variable: str) -> ssl.VerifyMode:
+    """Return the mode named ``verify``, by default "optional" with a CA. Raise ``ConfigError`` if it lacks one."""
+    if verify not in ("", "none") and not ca:
+        raise ConfigError(f"client certificates are {verify}, but no CA is set; set {ca_variable}")
+    return _VERIFY_MODES[verify or ("optional" if ca else "none")]
 
 
-def _port(config: ClusterConfig, me: NodeConfig, base: str) -> int:
+def _port(config: ClusterConfig, me: NodeConfig, base: int | None) -> int:
     local_nodes = [node for node in config.nodes if node.host == me.host]
     index = [node.id for node in local_nodes].index(me.id)
-    if base and not (base.isascii() and base.isdigit()):
-        raise ConfigError(f"MQ_AMQPS_PORT must be a port, not {base!r}")
     default = local_nodes[0].amqp - 1
-    port = int(base) + index if base and int(base) != default else default - index
+    port = base + index if base and base != default else default - index
     used_ports = {port for node in local_nodes for port in (node.amqp, node.peer, node.management)}
     if not 1 <= port <= 65535 or port in used_ports:
         raise ConfigError(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any, Final
 
 from django.conf import settings
@@ -10,7 +9,8 @@ from django.contrib.auth import get_user_model
 from django.core.management.base import BaseCommand
 from django.db import IntegrityError, transaction
 
-from mqconsole import environment
+from brokers.environment import env
+from brokers.supervisor.private_files import read_or_create_secret
 
 ADMIN_USERNAME: Final = "admin"
 
@@ -29,15 +29,13 @@ class Command(BaseCommand):
         if users.filter(username=ADMIN_USERNAME).exists():
             self.stdout.write(f"the user {ADMIN_USERNAME} exists")
             return
-        if settings.MQ_BROKER_SIGN_IN and not os.environ.get("MQ_ADMIN_PASSWORD"):
+        if settings.MQ_BROKER_SIGN_IN and not env.MQ_ADMIN_PASSWORD:
             # A local account would also lock out a broker user of the same name.
             self.stdout.write(
                 "the broker's administrators can sign in; set MQ_ADMIN_PASSWORD to add a local admin"
             )
             return
-        password = environment.get_or_create_secret(
-            "MQ_ADMIN_PASSWORD", settings.MQ_HOME / "admin-password", 18
-        )
+        password = env.MQ_ADMIN_PASSWORD or read_or_create_secret(settings.MQ_HOME / "admin-password", 18)
         try:
             with transaction.atomic():
                 users.create_superuser(ADMIN_USERNAME, "", password)

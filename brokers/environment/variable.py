@@ -1,0 +1,211 @@
+"""The declaration of an environment variable, and the types of values."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from math import inf
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+from urllib.parse import unquote, urlsplit
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+VARIABLES: Final[dict[str, Variable[Any, Any]]] = {}
+"""All variables by name, in the order of their declarations."""
+
+_BOOLEANS: Final = {"yes": True, "true": True, "on": True, "1": True}
+_BOOLEANS.update({"no": False, "false": False, "off": False, "0": False})
+_SMTP_PORTS: Final = {"smtp": 587, "smtps": 465, "smtp+plain": 25}
+
+
+class ConfigError(Exception):
+    """The configuration is invalid. The message gives the cause and the remedy."""
+
+
+class ValueType(NamedTuple, Generic[T]):
+    """``accepted`` completes "set it to". ``parse`` raises ``ValueError`` or ``KeyError`` for any other text."""
+
+    accepted: str
+    parse: Callable[[str], T]
+    is_verbatim: bool = False
+    """True if surrounding whitespace is part of the value."""
+
+
+class Section:
+    """Variables that are read from ``values`` at each access. An invalid value raises ``error``."""
+
+    def __init__(self, values: Mapping[str, str] = os.environ, error: type[Exception] = ConfigError) -> None:
+        self.values, self.error = values, error
+
+    def text(self, name: str) -> str:
+        """Return the unparsed value of a declared variable, or an empty string if it is unset."""
+        return self.values.get(VARIABLES[name].name, "")
+
+
+class Variable(Generic[T, D]):
+    """An attribute of a ``Section`` that reads the environment variable of the same name.
+
+    ``unset`` describes a default that the reader computes. An empty value counts as unset, unless ``keeps_empty``.
+    """
+
+    def __init__(
+        self,
+        kind: ValueType[T],
+        default: D,
+        unset: str = "",
+        *,
+        is_secret: bool = False,
+        keeps_empty: bool = False,
+    ) -> None:
+        self.kind, self.default, self.unset = kind, default, unset
+        self.is_secret, self.keeps_empty = is_secret, keeps_empty
+
+    def __set_name__(self, owner: type[Section], name: str) -> None:
+        self.name = name
+        VARIABLES[name] = self
+
+    def __get__(self, section: Section, owner: type[Section] | None = None) -> T | D:
+        raw = section.values.get(self.name)
+        if raw is None:
+            return self.default
+        # A list without items is empty too.
+        if not (raw if self.kind.is_verbatim else raw.replace(",", "").strip()) and not self.keeps_empty:
+            return self.default
+        try:
+            return self.kind.parse(raw if self.kind.is_verbatim else raw.strip())
+        except (KeyError, ValueError):
+            shown = (
+                "invalid" if self.is_secret else repr(raw)
+            )  # The cause is dropped, because it may quote it.
+            raise section.error(f"{self.name} is {shown}; set it to {self.kind.accepted}") from None
+
+    @property
+    def default_text(self) -> str:
+        """The default as a user would write it, or its description. Empty if there is none."""
+        if isinstance(self.default, bool):
+            return "yes" if self.default else "no"
+        if self.unset or self.default is None:
+            return self.unset
+        return ",".join(self.default) if isinstance(self.default, tuple) else str(self.default)
+
+
+def _require(value: T, is_valid: object) -> T:
+    if not is_valid:
+        raise ValueError
+    return value
+
+
+def matching(accepted: str, pattern: str | re.Pattern[str]) -> ValueType[str]:
+    return ValueType(accepted, lambda text: _require(text, re.fullmatch(pattern, text)))
+
+
+def integer(low: int, high: float = inf) -> ValueType[int]:
+    accepted = f"a whole number of at least {low}" if high == inf else f"a whole number from {low} to {high}"
+    return ValueType(accepted, lambda text: _require(int(text), low <= int(text) <= high))
+
+
+def ratio(high: int) -> ValueType[float]:
+    return ValueType(
+        f"a number from 0 to {high}", lambda text: _require(float(text), 0 <= float(text) <= high)
+    )
+
+
+def choice(*names: str) -> ValueType[str]:
+    """Accept one of ``names``, ignoring case."""
+    spellings = {name.lower(): name for name in names}
+    return ValueType(f"{', '.join(names[:-1])} or {names[-1]}", lambda text: spellings[text.lower()])
+
+
+def items(item: ValueType[T], separators: str = r"[,\s]") -> ValueType[tuple[T, ...]]:
+    """Accept a list, and drop its empty items."""
+
+    def parse(text: str) -> tuple[T, ...]:
+        return tuple(item.parse(part.strip()) for part in re.split(separators, text) if part.strip())
+
+    return ValueType("a list" if item.parse is str else f"a list of {item.accepted}", parse)
+
+
+def is_secure_url(url: str) -> bool:
+    """Return whether the response from ``url`` cannot be forged on the network."""
+    try:
+        parts = urlsplit(url)
+        if not parts.hostname or parts.port == 0:
+            return False
+        if parts.scheme == "http":
+            return parts.hostname == "localhost" or ip_address(parts.hostname).is_loopback
+    except ValueError:
+        return False
+    return parts.scheme == "https"
+
+
+class MailServer(NamedTuple):
+    """``smtp`` requires STARTTLS, ``smtps`` uses implicit TLS, and ``smtp+plain`` is unencrypted."""
+
+    scheme: str = ""
+    host: str = ""
+    port: int = 25
+    user: str = ""
+    password: str = ""
+
+    def __repr__(self) -> str:
+        return f"<MailServer {self.scheme}://{self.host}:{self.port}>"
+
+
+def _parse_mail_server(text: str) -> MailServer:
+    url = urlsplit(text)
+    host, default_port = _require(url.hostname or "", url.hostname), _SMTP_PORTS[url.scheme]
+    user, password = unquote(url.username or ""), unquote(url.password or "")
+    return MailServer(url.scheme, host, url.port or default_port, user, password)
+
+
+def _parse_console_url(text: str) -> tuple[str, int] | str:
+    """Return the host and port, or "none"."""
+    if text == "none":
+        return text
+    url = urlsplit(text)
+    host = (url.hostname or "").encode("idna").decode()
+    has_only_address = not (url.path.strip("/") or url.query or url.username)
+    return _require((host, url.port or 80), url.scheme == "http" and host and has_only_address)
+
+
+def _parse_amqp_address(text: str) -> tuple[IPv4Address | IPv6Address, bool]:
+    """Return the address, and whether it serves only TLS."""
+    return ADDRESS.parse(text.removeprefix("amqps://")), text.startswith("amqps://")
+
+
+def _parse_pair(text: str) -> tuple[str, str]:
+    key, _, value = map(str.strip, text.rpartition("="))
+    return _require((key, value), key and value)
+
+
+def _parse_path_prefix(text: str) -> str:
+    prefix = f"/{text.strip('/')}".removesuffix("/")
+    return _require(prefix, re.fullmatch(r"(/[\w~-][\w.~-]*)*", prefix, re.ASCII))
+
+
+TEXT: Final = ValueType("text", str)
+EXACT_TEXT: Final = ValueType("text", str, is_verbatim=True)
+PATH: Final = ValueType("a path", str, is_verbatim=True)
+BOOLEAN: Final = ValueType("yes or no", lambda text: _BOOLEANS[text.lower()])
+PORT: Final = integer(1, 65_535)
+OPTIONAL_PORT: Final = integer(0, 65_535)
+WORDS: Final = items(TEXT)
+NAMES: Final = items(TEXT, ",")
+NAMES_OR_NONE: Final = ValueType("a list, or none", lambda text: () if text == "none" else NAMES.parse(text))
+PAIRS: Final = items(ValueType("key=value pairs", _parse_pair), ",")
+ADDRESS: Final = ValueType(
+    "IP addresses, such as 0.0.0.0,:: (all)", lambda text: ip_address(text.strip("[]"))
+)
+AMQP_ADDRESS: Final = ValueType(f"{ADDRESS.accepted} or amqps://10.0.0.5", _parse_amqp_address)
+NETWORK: Final = ValueType(
+    "IP networks, such as 10.0.0.0/8", lambda text: _require(text, ip_network(text, False))
+)
+SECURE_URL: Final = ValueType(
+    "an HTTPS URL (HTTP on loopback)", lambda url: _require(url, is_secure_url(url))
+)
+MAIL_SERVER: Final = ValueType("an smtp://, smtps:// or smtp+plain:// URL with a host", _parse_mail_server)
+CONSOLE_URL: Final = ValueType("none, or an address such as http://console:8000", _parse_console_url)
+PATH_PREFIX: Final = ValueType("a URL path such as /rabbitmq", _parse_path_prefix)
