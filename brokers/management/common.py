@@ -31,6 +31,9 @@ class ClusterCommand(BaseCommand):
 
     requires_system_checks = ()
 
+    def __init_subclass__(cls) -> None:
+        cls.help = cls.__doc__ or ""
+
     def add_arguments(self, parser: ArgumentParser) -> None:
         _add_cluster_options(parser)
         parser.set_defaults(cluster=DEFAULT_CLUSTER)
@@ -212,6 +215,10 @@ def print_notices(command: BaseCommand, operation: Operation) -> None:
     """Print the accepted risks and the warnings of a plan that the user has not seen."""
     for text in (*(risk["text"] for risk in operation.plan["risks"]), *operation.plan["warnings"]):
         command.stderr.write(f"Warning: {text}")
+
+
+def add_time_option(parser: ArgumentParser, flag: str, help_text: str) -> None:
+    parser.add_argument(flag, type=parse_time, metavar="TIME", help=help_text)
 
 
 def parse_time(text: str) -> float:

@@ -11,9 +11,13 @@ import sys
 from argparse import ArgumentParser
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, Final
 
-from brokers.environment import env
+from brokers.environment import ConfigError, env
+from brokers.supervisor.home import HomeError
+from brokers.supervisor.supervisor import StartFailed
+
+STARTUP_ERRORS: Final = (ConfigError, HomeError, StartFailed)
 
 
 class CommandError(Exception):
@@ -32,9 +36,8 @@ class LineWriter:
 
 
 class StandaloneCommand:
-    """A management command that needs neither the console's settings nor its database."""
+    """A command that needs neither the console's settings nor its database. Its docstring is its help."""
 
-    help: ClassVar[str | None] = None
     stdout = LineWriter()
 
     @property
@@ -46,11 +49,11 @@ class StandaloneCommand:
         """Add the command's arguments, if it has any."""
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the command. Raises ``CommandError``."""
+        """Run the command. Raises ``CommandError`` or one of ``STARTUP_ERRORS``."""
         raise NotImplementedError
 
     def create_parser(self, program: str, name: str) -> ArgumentParser:
-        parser = ArgumentParser(prog=f"{Path(program).name} {name}", description=self.help)
+        parser = ArgumentParser(prog=f"{Path(program).name} {name}", description=self.__doc__)
         self.add_arguments(parser)
         return parser
 
@@ -64,6 +67,6 @@ class StandaloneCommand:
         os.umask(0o077)  # The data directory contains keys and messages.
         try:
             self.handle(**vars(options))
-        except CommandError as error:
+        except (CommandError, *STARTUP_ERRORS) as error:
             print(f"CommandError: {error}", file=sys.stderr)
-            raise SystemExit(error.returncode) from error
+            raise SystemExit(error.returncode if isinstance(error, CommandError) else 1) from error

@@ -10,6 +10,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from brokers.engine.files import write_atomically
 from brokers.environment import env
 
 _GROUP_AND_OTHERS: Final = 0o077
@@ -39,23 +40,15 @@ def read_or_create_secret(path: Path, length: int = 50) -> str:
     Several processes may start at once on a new machine. The file appears atomically, and a process that
     loses the race reads the winner's secret.
     """
-    try:
-        return path.read_text(encoding="ascii").strip()
-    except FileNotFoundError:
-        pass
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.{secrets.token_hex(4)}")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "w", encoding="ascii") as file:
-        file.write(secrets.token_urlsafe(length) + "\n")
-        file.flush()
-        os.fsync(file.fileno())
-    try:
-        os.link(temporary, path)
-    except FileExistsError:
-        pass  # another process won the race; use its secret
-    finally:
-        temporary.unlink()
+    if not path.exists():
+        candidate = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+        write_atomically(candidate, f"{secrets.token_urlsafe(length)}\n".encode())
+        try:
+            os.link(candidate, path)
+        except FileExistsError:
+            pass  # another process won the race; use its secret
+        finally:
+            candidate.unlink()
     return path.read_text(encoding="ascii").strip()
 
 

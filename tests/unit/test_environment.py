@@ -13,6 +13,7 @@ from brokers.engine.core.amqp import constants as amqp
 from brokers.engine.core.amqp.unacked import DEFAULT_ACK_TIMEOUT_MS
 from brokers.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.engine.node.resource_limits import MEMORY_HIGH_WATERMARK
+from brokers.engine.rabbitmq_conf.supported import RULES
 from brokers.environment import VARIABLES, ConfigError, Environment, env
 from brokers.environment.variable import MailServer
 from mqconsole import paths, reference
@@ -122,6 +123,10 @@ def test_only_the_schema_reads_the_variables() -> None:
 def test_the_product_mentions_exactly_the_declared_variables() -> None:
     used = {name for path in SOURCES for name in re.findall(r"\bMQ_[A-Z0-9_]*[A-Z0-9]\b", path.read_text())}
     assert used == {name for name in VARIABLES if name.startswith("MQ_")}
+
+
+def test_rabbitmq_conf_sets_only_declared_variables() -> None:
+    assert {rule.variable for rule in RULES} <= set(VARIABLES)
 
 
 def test_reference_describes_every_variable() -> None:

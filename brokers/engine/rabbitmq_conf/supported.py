@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from brokers.engine.config import ConfigError
@@ -121,6 +121,21 @@ def _tls_ciphers(entries: Sequence[Entry], context: Context) -> str | None:
     return all_values()([entry for entry in entries if entry not in tls_13_suites], context) or None
 
 
+def _tls_rules(prefix: str, groups: Sequence[str], condition: Condition) -> Iterator[Rule]:
+    """Yield the rules for the options that AMQP and HTTPS listeners have in common, in any of ``groups``."""
+    for name, options, resolve in (
+        ("CERT", ["certfile"], existing_path),
+        ("KEY", ["keyfile"], existing_path),
+        ("KEY_PASSWORD", ["password"], secret),
+        ("CA", ["cacertfile"], existing_path),
+        ("VERIFY", ["verify", "fail_if_no_peer_cert", "cacertfile"], _tls_verify),
+        ("VERSIONS", ["versions.*"], _tls_versions),
+        ("CIPHERS", ["ciphers.*"], _tls_ciphers),
+    ):
+        keys = tuple(f"{group}.{option}" for option in options for group in groups)
+        yield Rule(f"{prefix}TLS_{name}", keys, resolve, condition)
+
+
 # Users
 
 
@@ -223,11 +238,6 @@ def _is_legacy_listener_tls(context: Context) -> bool:
     return context.value("management.listener.ssl") in ("true", "on")
 
 
-def _management_tls(*options: str) -> tuple[str, ...]:
-    groups = ("management.ssl", "management.listener.ssl_opts")
-    return tuple(f"{group}.{option}" for option in options for group in groups)
-
-
 _TLS: Final = Condition(
     "listeners.ssl.default",
     lambda context: (
@@ -247,18 +257,7 @@ RULES: Final = (
     Rule("MQ_AMQP_PLAIN", ("listeners.tcp",), first(choice(none="no"))),
     Rule("MQ_PROXY_PROTOCOL", ("proxy_protocol",), first(boolean)),
     Rule("MQ_AMQPS_PORT", (_SSL,), _tls_port),
-    Rule("MQ_TLS_CERT", ("ssl_options.certfile",), existing_path, _TLS),
-    Rule("MQ_TLS_KEY", ("ssl_options.keyfile",), existing_path, _TLS),
-    Rule("MQ_TLS_KEY_PASSWORD", ("ssl_options.password",), secret, _TLS),
-    Rule("MQ_TLS_CA", ("ssl_options.cacertfile",), existing_path, _TLS),
-    Rule(
-        "MQ_TLS_VERIFY",
-        ("ssl_options.verify", "ssl_options.fail_if_no_peer_cert", "ssl_options.cacertfile"),
-        _tls_verify,
-        _TLS,
-    ),
-    Rule("MQ_TLS_VERSIONS", ("ssl_options.versions.*",), _tls_versions, _TLS),
-    Rule("MQ_TLS_CIPHERS", ("ssl_options.ciphers.*",), _tls_ciphers, _TLS),
+    *_tls_rules("MQ_", ("ssl_options",), _TLS),
     Rule(
         "MQ_TLS_LOGIN_FROM",
         ("ssl_cert_login_from",),
@@ -334,18 +333,7 @@ RULES: Final = (
         ("management.ssl.port", "management.listener.port", "management.listener.ssl"),
         _management_tls_port,
     ),
-    Rule("MQ_MANAGEMENT_TLS_CERT", _management_tls("certfile"), existing_path, _MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_KEY", _management_tls("keyfile"), existing_path, _MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_KEY_PASSWORD", _management_tls("password"), secret, _MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_VERSIONS", _management_tls("versions.*"), _tls_versions, _MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_CIPHERS", _management_tls("ciphers.*"), _tls_ciphers, _MANAGEMENT_TLS),
-    Rule("MQ_MANAGEMENT_TLS_CA", _management_tls("cacertfile"), existing_path, _MANAGEMENT_TLS),
-    Rule(
-        "MQ_MANAGEMENT_TLS_VERIFY",
-        _management_tls("verify", "fail_if_no_peer_cert", "cacertfile"),
-        _tls_verify,
-        _MANAGEMENT_TLS,
-    ),
+    *_tls_rules("MQ_MANAGEMENT_", ("management.ssl", "management.listener.ssl_opts"), _MANAGEMENT_TLS),
     *FORMATION_RULES,
     Rule("MQ_MANAGEMENT_PATH_PREFIX", ("management.path_prefix",), first()),
     Rule("MQ_MANAGEMENT_MAX_BODY_BYTES", ("management.http.max_body_size",), first(syntax.size)),

@@ -20,8 +20,8 @@ from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
     add_risk_option,
+    add_time_option,
     parameters_from_options,
-    parse_time,
     plan_and_run,
     print_notices,
     print_result,
@@ -40,8 +40,6 @@ ARCHIVE_DEFAULTS: Final = {"base_hours": 6, "keep_days": 7}
 
 class Command(ClusterCommand):
     """Manage the continuous archive of a cluster, which allows point-in-time restore."""
-
-    help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser)
@@ -69,11 +67,10 @@ class Command(ClusterCommand):
             ("verify", "test that a point in time can be restored"),
         ):
             subparser = subcommands.add(name, summary)
-            subparser.add_argument(
+            add_time_option(
+                subparser,
                 "--at",
-                type=parse_time,
-                metavar="TIME",
-                help="point in time, such as 2026-11-24T17:15:00 (UTC; default: the latest recoverable time)",
+                "point in time, such as 2026-11-24T17:15:00 (UTC; default: the latest recoverable time)",
             )
             add_backup_selection_options(subparser)
             add_risk_option(subparser, "use the last archived state if the archive does not cover the time")

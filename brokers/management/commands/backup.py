@@ -30,8 +30,8 @@ from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
     add_risk_option,
+    add_time_option,
     parameters_from_options,
-    parse_time,
     plan_and_run,
     run_and_report,
 )
@@ -42,8 +42,6 @@ from brokers.operations import runner
 
 class Command(ClusterCommand):
     """Create and manage backups, which are stored in MQ_BACKUPS."""
-
-    help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser)
@@ -78,11 +76,8 @@ class Command(ClusterCommand):
         switch.add_argument(
             "--off", dest="enabled", action="store_false", default=None, help="disable scheduled backups"
         )
-        schedule_parser.add_argument(
-            "--next",
-            type=parse_time,
-            metavar="TIME",
-            help="time of the next backup, such as 2026-11-24T03:00:00 (UTC)",
+        add_time_option(
+            schedule_parser, "--next", "time of the next backup, such as 2026-11-24T03:00:00 (UTC)"
         )
         add_parameter_options(schedule_parser, SetBackupSchedule.parameter_model, exclude=("enabled", "due"))
 
@@ -94,24 +89,17 @@ class Command(ClusterCommand):
     def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
         match options["action"]:
             case "create":
-                run_and_report(
-                    self,
-                    schedule.start(
-                        cluster, _selection(options), dispatch=False, accept_risks=options["accept_risk"]
-                    ),
-                    options["json"],
-                )
+                selection, risks = _selection(options), options["accept_risk"]
+                operation = schedule.start(cluster, selection, dispatch=False, accept_risks=risks)
+                run_and_report(self, operation, options["json"])
             case "list":
                 self._list(cluster, options["json"])
             case "definitions":
                 self.stdout.write(self._definitions(cluster, options["file"]))
             case "verify":
                 backup = self._get_backup(cluster, options["name"])
-                run_and_report(
-                    self,
-                    runner.plan_and_confirm(VerifyBackup(), cluster, {"backup": backup.name}),
-                    options["json"],
-                )
+                operation = runner.plan_and_confirm(VerifyBackup(), cluster, {"backup": backup.name})
+                run_and_report(self, operation, options["json"])
             case "scan":
                 self._scan(options["json"])
             case "adopt":

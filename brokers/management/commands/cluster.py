@@ -27,9 +27,7 @@ from brokers.supervisor.daemon import run_nodes
 from brokers.supervisor.diagnosis import diagnose
 from brokers.supervisor.forced_recovery import RecoveryFailed, new_report, recover
 from brokers.supervisor.health import describe_data_loss
-from brokers.supervisor.home import HomeError
 from brokers.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
-from brokers.supervisor.supervisor import StartFailed
 
 EXIT_NOT_RUNNING = 3
 """Exit status of ``status`` when no node responds, as the LSB specifies for init scripts."""
@@ -41,8 +39,6 @@ EXIT_DATA_LOSS = 4
 
 class Command(StandaloneCommand):
     """Manage the broker on this machine, without the console and without a database."""
-
-    help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = Subcommands(parser, lifecycle.add_data_option)
@@ -121,7 +117,7 @@ class Command(StandaloneCommand):
                     self._start(home, *_layout(options))
                 case "run":
                     invitation = sys.stdin.readline() if options["join"] == "-" else options["join"]
-                    run_nodes(home, *_layout(options), invitation, self._print)
+                    run_nodes(home, *_layout(options), invitation, self.stdout.write)
                 case "invite":
                     self._invite(home)
                 case "health" | "prepare-stop":
@@ -130,13 +126,13 @@ class Command(StandaloneCommand):
                 case "shrink":
                     self._shrink(home, options["keep"])
                 case "recover":
-                    recover(home, options["lost"], options["yes"], self._print)
+                    recover(home, options["lost"], options["yes"], self.stdout.write)
                 case "scan":
                     self._scan(home)
                 case "salvage":
                     self._salvage(home, options)
                 case "rotate":
-                    rotate(home, Credential(options["credential"]), self._print)
+                    rotate(home, Credential(options["credential"]), self.stdout.write)
                 case "stop":
                     stopped = stop_in_background(home)
                     self.stdout.write(
@@ -144,22 +140,18 @@ class Command(StandaloneCommand):
                     )
                 case "status":
                     self._status(home, options["json"])
-        except (ConfigError, HomeError, RecoveryFailed, RotationFailed, StartFailed) as error:
+        except ControlError as error:
+            raise CommandError(error.text) from error
+        except (RecoveryFailed, RotationFailed) as error:
             raise CommandError(str(error)) from error
-
-    def _print(self, text: str) -> None:
-        self.stdout.write(text)
 
     def _invite(self, home: Path) -> None:
         from brokers.utils.installation import format_join_command  # It reads Django's settings.
 
         config = ClusterConfig.load(home)
         control, params = ControlClient.from_config(config), {"report": new_report(config)}
-        try:
-            local_node = next((node.name for node in config.local_nodes), None)
-            invitation = control.call("invite", params, node=local_node)["invitation"]
-        except ControlError as error:
-            raise CommandError(error.text) from error
+        local_node = next((node.name for node in config.local_nodes), None)
+        invitation = control.call("invite", params, node=local_node)["invitation"]
         self.stdout.write(
             f"Run this command on the new machine within one hour:\n\n  {format_join_command(invitation)}\n"
         )
@@ -176,21 +168,17 @@ class Command(StandaloneCommand):
         has_nodes = ClusterConfig.path(home).exists() and not is_attached(home)
         config = attach(home) if env.MQ_PEERS and not has_nodes else ClusterConfig.load(home)
         hosts = {normalize_host(host) for host in keep}
+        audit = partial(_audit_removal, config, hosts)
         try:
-            shrink(
-                EmbeddedCluster(home), hosts, config.host, self._print, partial(_audit_removal, config, hosts)
-            )
+            shrink(EmbeddedCluster(home), hosts, config.host, self.stdout.write, audit)
         except ClusterError as error:
             raise CommandError(str(error)) from error
 
     def _scan(self, home: Path) -> None:
         config = ClusterConfig.load(home)
         for node in config.local_nodes:
-            try:
-                ControlClient.from_config(config).call("start_disk_scan", node=node.name)
-            except ControlError as error:
-                raise CommandError(error.text) from error
-            self._print(f"Started the disk scan of {node.name}.")
+            ControlClient.from_config(config).call("start_disk_scan", node=node.name)
+            self.stdout.write(f"Started the disk scan of {node.name}.")
 
     def _salvage(self, home: Path, options: dict[str, Any]) -> None:
         # Like ``shrink``, this loads the console's apps but does not use the database.
@@ -206,16 +194,18 @@ class Command(StandaloneCommand):
         params = kind.load({name: options[name] for name in ("vhost", "name", "delayed", "force")})
         try:
             plan = plan_salvage(cluster, params)
-            self._print("\n".join((*plan.lines, *plan.warnings, *(risk.text for risk in plan.risks))))
+            self.stdout.write("\n".join((*plan.lines, *plan.warnings, *(risk.text for risk in plan.risks))))
             if not options["yes"]:
-                self._print("Nothing was changed. To accept the loss, run this command again with --yes.")
+                self.stdout.write(
+                    "Nothing was changed. To accept the loss, run this command again with --yes."
+                )
                 return
             outcome = conclude(kind, cluster, params, kind.run(cluster, params, lambda *_: None))
         except ClusterError as error:
             raise CommandError(str(error)) from error
         if outcome.error:
             raise CommandError(outcome.error)
-        self._print(outcome.step)
+        self.stdout.write(outcome.step)
 
     def _start(self, home: Path, nodes: int | None, amqp_port: int | None, host: str | None) -> None:
         config = start_in_background(home, nodes, amqp_port, host)

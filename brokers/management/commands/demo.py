@@ -10,12 +10,9 @@ from django.core.management.base import CommandError
 
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.demo.operations import StartDemo, StopDemo, wait_for_traffic
-from brokers.management import standalone
 from brokers.management.commands.run import run
-from brokers.management.common import (
-    ClusterCommand,
-    run_and_report,
-)
+from brokers.management.common import ClusterCommand, run_and_report
+from brokers.management.standalone import STARTUP_ERRORS
 from brokers.models import Cluster, Demo
 from brokers.operations import runner
 from brokers.operations.base import refuse_if
@@ -23,10 +20,9 @@ from brokers.supervisor.home import HomeLock
 
 
 class Command(ClusterCommand):
-    help = (
-        "Run a demo shop that sends real AMQP traffic through its own virtual host. Without a subcommand, also "
-        "start the broker and the console if they are not running."
-    )
+    """Run a demo shop that sends real AMQP traffic through its own virtual host. Without a subcommand, also
+    start the broker and the console if they are not running.
+    """
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser, required=False)
@@ -41,7 +37,7 @@ class Command(ClusterCommand):
         if options["action"] is None and holder is None:
             try:
                 run(settings.MQ_HOME, demo=True)
-            except standalone.CommandError as error:
+            except STARTUP_ERRORS as error:
                 raise CommandError(str(error)) from error
         elif options["action"] is None and holder is not None and holder.command == "cluster":
             raise CommandError(

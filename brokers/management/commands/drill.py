@@ -25,8 +25,6 @@ class Command(ClusterCommand):
     with status 1 if an objective is missed. Ctrl-C cancels the drill and reverts the fault.
     """
 
-    help = __doc__
-
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("queue", nargs="?", help="queue whose leader fails")

@@ -7,11 +7,7 @@ from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
-from brokers.management.common import (
-    QueueCommand,
-    print_result,
-    run_operation,
-)
+from brokers.management.common import QueueCommand, print_result, run_operation
 from brokers.management.options import add_parameter_options
 from brokers.messages.operations import export
 from brokers.messages.operations.export import Export
@@ -20,8 +16,6 @@ from brokers.models import Cluster, Operation
 
 class Command(QueueCommand):
     """Export the messages of a queue to a JSON Lines file."""
-
-    help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)

@@ -18,8 +18,6 @@ from brokers.models import Cluster
 class Command(QueueCommand):
     """Publish the messages of a file from "mqconsole export" to a queue. The whole file is checked first."""
 
-    help = __doc__
-
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("queue", help="existing queue to publish to")

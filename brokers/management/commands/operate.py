@@ -21,8 +21,6 @@ class Command(ClusterCommand):
     operation is rejected or fails, and with status 3 if it is only partially completed.
     """
 
-    help = __doc__
-
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser, metavar="OPERATION", required=False)
         for name in _titles():

@@ -9,10 +9,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from brokers.dead_letters.operations import Discard, Redrive
-from brokers.management.common import (
-    QueueCommand,
-    run_and_report,
-)
+from brokers.management.common import QueueCommand, run_and_report
 from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
 from brokers.operations.base import OperationType
@@ -20,8 +17,6 @@ from brokers.operations.base import OperationType
 
 class Command(QueueCommand):
     """Redrive, discard or list dead letters, without asking for confirmation."""
-
-    help = __doc__
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.management.common import QueueCommand, parse_time, run_and_report
+from brokers.management.common import QueueCommand, add_time_option, run_and_report
 from brokers.management.options import add_parameter_options
 from brokers.messages.operations.replay import ReplayOperation, parse_headers
 from brokers.models import Cluster
@@ -16,20 +16,11 @@ from brokers.models import Cluster
 class Command(QueueCommand):
     """Publish messages from the history of a queue again, without asking for confirmation."""
 
-    help = __doc__
-
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("queue", help="queue whose history is replayed")
-        parser.add_argument(
-            "--since",
-            type=parse_time,
-            metavar="TIME",
-            help="only messages published at or after this time (ISO 8601, UTC)",
-        )
-        parser.add_argument(
-            "--until", type=parse_time, metavar="TIME", help="only messages published before this time"
-        )
+        add_time_option(parser, "--since", "only messages published at or after this time (ISO 8601, UTC)")
+        add_time_option(parser, "--until", "only messages published before this time")
         parser.add_argument(
             "--header",
             action="append",

@@ -14,8 +14,8 @@ from brokers.backups.selection import build_selection
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
+    add_time_option,
     parameters_from_options,
-    parse_time,
     plan_and_run,
     print_notices,
     run_and_report,
@@ -30,32 +30,19 @@ class Command(ClusterCommand):
     that console's MQ_BACKUP_KEY.
     """
 
-    help = __doc__
-
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("name", nargs="?", help="name of the backup (its directory in MQ_BACKUPS)")
         parser.add_argument("--archive", help="name or URL of an archive to restore from; requires --at")
-        parser.add_argument(
-            "--at",
-            type=parse_time,
-            metavar="TIME",
-            help="point in time to restore, such as 2026-11-24T17:15:00 (UTC)",
-        )
+        add_time_option(parser, "--at", "point in time to restore, such as 2026-11-24T17:15:00 (UTC)")
         add_parameter_options(parser, Restore.parameter_model, exclude=("backup", "queues", "since", "until"))
         parser.add_argument("--no-messages", action="store_true", help="restore only definitions")
         add_backup_selection_options(parser)
-        parser.add_argument(
-            "--since",
-            type=parse_time,
-            metavar="TIME",
-            help="RabbitMQ histories: only messages published at or after this time (UTC)",
+        add_time_option(
+            parser, "--since", "RabbitMQ histories: only messages published at or after this time (UTC)"
         )
-        parser.add_argument(
-            "--until",
-            type=parse_time,
-            metavar="TIME",
-            help="RabbitMQ histories: only messages published before this time (UTC)",
+        add_time_option(
+            parser, "--until", "RabbitMQ histories: only messages published before this time (UTC)"
         )
         parser.add_argument(
             "--rename",

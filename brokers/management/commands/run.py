@@ -5,13 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.config import ConfigError
 from brokers.environment import env
-from brokers.management.standalone import CommandError, LineWriter, StandaloneCommand
+from brokers.management.standalone import LineWriter, StandaloneCommand
 from brokers.supervisor.console import web_address
-from brokers.supervisor.home import HomeError
 from brokers.supervisor.stack import Options, run_stack
-from brokers.supervisor.supervisor import StartFailed
 
 
 class Command(StandaloneCommand):
@@ -19,23 +16,18 @@ class Command(StandaloneCommand):
     variables, such as MQ_HOME (data directory), MQ_NODES (3), MQ_AMQP_PORT (5672) and MQ_HTTP_PORT (8000).
     """
 
-    help = __doc__
-
     def handle(self, *args: Any, **options: Any) -> None:
         run(self.home)
 
 
 def run(home: Path, *, demo: bool = False) -> None:
-    """Run the broker and the console as the environment configures them. Raises ``CommandError``."""
-    try:
-        options = Options(
-            home=home,
-            nodes=env.MQ_NODES,
-            amqp_port=env.MQ_AMQP_PORT,
-            host=env.MQ_HOST,
-            web=web_address(),
-            demo=demo,
-        )
-        run_stack(options, LineWriter().write)
-    except (ConfigError, HomeError, StartFailed) as error:
-        raise CommandError(str(error)) from error
+    """Run the broker and the console as the environment configures them. Raises ``STARTUP_ERRORS``."""
+    options = Options(
+        home=home,
+        nodes=env.MQ_NODES,
+        amqp_port=env.MQ_AMQP_PORT,
+        host=env.MQ_HOST,
+        web=web_address(),
+        demo=demo,
+    )
+    run_stack(options, LineWriter().write)

@@ -1,9 +1,6 @@
 """TLS settings for the AMQPS listener, and the mapping of client certificates to user names.
 
-``MQ_TLS_CERT`` and ``MQ_TLS_KEY`` (PEM files) enable the listener. With ``MQ_TLS_CA``, clients may present a
-certificate signed by that CA, and with ``MQ_TLS_VERIFY=required`` they must. A client with a certificate can
-log in with the SASL mechanism EXTERNAL. ``MQ_TLS_LOGIN_FROM`` selects the user name: ``distinguished_name``
-(the default, as in RabbitMQ) or ``common_name``.
+A client with a verified certificate can log in with the SASL mechanism EXTERNAL. See docs/tls.md.
 """
 
 from __future__ import annotations
@@ -145,7 +142,9 @@ class TlsCertificates:
             raise ConfigError(f"{variable} ({self.settings.cert}) cannot be read: {error}") from error
 
 
-def tls_settings(config: ClusterConfig, me: NodeConfig, environment: Mapping[str, str]) -> TlsSettings | None:
+def from_environment(
+    config: ClusterConfig, me: NodeConfig, environment: Mapping[str, str] = os.environ
+) -> TlsSettings | None:
     """Return the TLS settings, or None if TLS is off. Raise ``ConfigError`` if they are incomplete.
 
     With ``MQ_AMQPS_PORT``, node i of the machine listens on that port + i. Otherwise the ports count down
@@ -220,7 +219,3 @@ def valid_until(cert: Path) -> float:
     from cryptography.x509 import load_pem_x509_certificate
 
     return load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc.timestamp()
-
-
-def from_environment(config: ClusterConfig, me: NodeConfig) -> TlsSettings | None:
-    return tls_settings(config, me, os.environ)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.node.listeners.tls import TlsSettings, common_name, distinguished_name, tls_settings
+from brokers.engine.node.listeners.tls import TlsSettings, common_name, distinguished_name, from_environment
 
 SUBJECT = (
     (("countryName", "DE"),),
@@ -24,7 +24,7 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 def settings(config: ClusterConfig, place: int = 0, **environment: str) -> TlsSettings | None:
     full_environment = {"MQ_TLS_CERT": "c.pem", "MQ_TLS_KEY": "k.pem", **environment}
-    return tls_settings(config, config.nodes[place], full_environment)
+    return from_environment(config, config.nodes[place], full_environment)
 
 
 def test_distinguished_and_common_names_are_formatted() -> None:
@@ -34,7 +34,7 @@ def test_distinguished_and_common_names_are_formatted() -> None:
 
 
 def test_tls_is_disabled_without_a_certificate(config: ClusterConfig) -> None:
-    assert tls_settings(config, config.nodes[0], {}) is None
+    assert from_environment(config, config.nodes[0], {}) is None
 
 
 def test_tls_ports_count_down_by_default_and_up_from_a_configured_base(config: ClusterConfig) -> None:
