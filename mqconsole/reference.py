@@ -14,17 +14,17 @@ from typing import Any, Final
 from brokers.engine.rabbitmq_conf.supported import RULES
 from brokers.engine.rabbitmq_conf.unsupported import UNSUPPORTED
 from brokers.http_api.prometheus import nodes
-from brokers.http_api.prometheus.clients import CHANNEL_FAMILIES, CONNECTION_FAMILIES
 from brokers.http_api.prometheus.exposition import (
     CONSOLE_PREFIX,
     DETAILED_PREFIX,
     RABBITMQ_PREFIX,
     ExportedMetric,
 )
+from brokers.http_api.prometheus.objects import CHANNEL_FAMILIES, CONNECTION_FAMILIES
 from brokers.http_api.prometheus.queues import QUEUE_FAMILIES
 from brokers.http_api.resources import ROUTES
 from brokers.operations import OPERATION_TYPES
-from monitoring.prometheus import broker, queues
+from monitoring.prometheus import clusters, queues
 from monitoring.timeseries.metric import METRICS
 from mqconsole import cli
 from mqconsole.api.schema import openapi_schema
@@ -174,21 +174,21 @@ def generate_stored_metrics() -> Iterator[str]:
 
 
 def generate_prometheus_metrics() -> Iterator[str]:
-    """Yield tables of the Prometheus metrics for nodes, queues and clients."""
+    """Yield tables of the Prometheus metrics for clusters, nodes, queues and clients."""
+    yield from _metric_section(
+        "Clusters", (CONSOLE_PREFIX, {"": (*clusters.AVAILABILITY_METRICS, *clusters.CLUSTER_METRICS)})
+    )
     yield from _metric_section(
         "Nodes",
         (RABBITMQ_PREFIX, nodes.NODE_FAMILIES),
         (RABBITMQ_PREFIX, {"": nodes.queue_type_metrics("quorum")}),
-        (CONSOLE_PREFIX, {"": nodes.EXTRA_METRICS}),
+        (CONSOLE_PREFIX, {"": (*nodes.EXTRA_METRICS, *queues.NODE_LAG_METRICS)}),
     )
     yield from _metric_section(
         "Queues",
         (RABBITMQ_PREFIX, QUEUE_FAMILIES),
-        (
-            CONSOLE_PREFIX,
-            {"mqconsole_queue_metrics": (*queues.EXTRA_METRICS, queues.missing_replicas_metric(3))},
-        ),
-        (CONSOLE_PREFIX, {"replica_metrics": broker.REPLICA_LAG_METRICS}),
+        (CONSOLE_PREFIX, {queues.EXTRA_QUEUE_FAMILY: queues.extra_queue_metrics(3)}),
+        (CONSOLE_PREFIX, {queues.REPLICA_FAMILY: queues.REPLICA_LAG_METRICS}),
     )
     yield from _metric_section(
         "Connections and channels",

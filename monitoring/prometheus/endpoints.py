@@ -1,95 +1,190 @@
-"""Builds the aggregated, per-object and detailed responses, as RabbitMQ's exporter does."""
+"""Supplies the objects of whole clusters to the exporter, and adds the console's own metrics."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Set
-from typing import Final
+from collections import defaultdict
+from collections.abc import Callable, Collection, Set
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final, TypeVar
 
 from django.db import Error
 
 from brokers.adapters.errors import ClusterError
-from brokers.adapters.listing import Query
-from brokers.http_api.prometheus import nodes
-from brokers.http_api.prometheus.clients import CHANNEL_FAMILIES, CONNECTION_FAMILIES
-from brokers.http_api.prometheus.exchanges import EXCHANGE_FAMILY, EXCHANGE_METRICS
-from brokers.http_api.prometheus.exposition import (
-    CONSOLE_PREFIX,
-    DETAILED_PREFIX,
-    RABBITMQ_PREFIX,
-    Exposition,
-)
+from brokers.adapters.interfaces.clients import Channel, Connection
+from brokers.adapters.interfaces.topology import Exchange
+from brokers.adapters.listing import Listing, Query
+from brokers.adapters.types import Node, Queue, Replica
+from brokers.http_api.prometheus.exporter import OBJECT_FAMILIES, Exporter
+from brokers.http_api.prometheus.exposition import CONSOLE_PREFIX, Exposition, Labeled, Labels
+from brokers.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES
 from brokers.http_api.prometheus.queues import QUEUE_FAMILIES
 from brokers.live.state import State
 from brokers.live.watcher import get_state, restart_if_reconfigured
 from brokers.models import Cluster
-from monitoring.prometheus import broker, clients, console, queues
+from brokers.utils.name_pattern import matcher
+from monitoring.prometheus import console
+from monitoring.prometheus.clusters import AVAILABILITY_METRICS, CLUSTER_METRICS
+from monitoring.prometheus.queues import (
+    EXTRA_QUEUE_FAMILY,
+    NODE_LAG_METRICS,
+    REPLICA_FAMILY,
+    REPLICA_LAG_METRICS,
+    extra_queue_metrics,
+)
 
 logger = logging.getLogger(__name__)
 
-REPLICA_FAMILY: Final = "replica_metrics"
-"""A family that RabbitMQ does not have, with one sample per replica."""
-EXTRA_QUEUE_FAMILY: Final = "mqconsole_queue_metrics"
-"""The family of queue metrics that RabbitMQ does not have."""
+T = TypeVar("T")
 
-FAMILIES: Final = tuple(
-    dict.fromkeys(
-        (
-            *QUEUE_FAMILIES,
-            EXTRA_QUEUE_FAMILY,
-            REPLICA_FAMILY,
-            *CONNECTION_FAMILIES,
-            *CHANNEL_FAMILIES,
-            EXCHANGE_FAMILY,
-            *nodes.NODE_FAMILIES,
-        ),
-    )
-)
+FAMILIES: Final = tuple(dict.fromkeys((*OBJECT_FAMILIES, EXTRA_QUEUE_FAMILY, REPLICA_FAMILY, *NODE_FAMILIES)))
 """The families that ``/metrics/detailed`` accepts."""
-_DETAILED_NODE_FAMILIES: Final = tuple(
-    family for family in nodes.NODE_FAMILIES if family not in CONNECTION_FAMILIES
-)
+NO_NODE: Final = ""
+"""The node label of queues without a leader."""
 
 
-def export_all(clusters: Collection[Cluster], selection: broker.ExportedQueues | None = None) -> Exposition:
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Selects the objects that are exported individually."""
+
+    max_count: int = 0
+    """The max number of objects of each kind."""
+    vhosts: frozenset[str] = frozenset()
+    """Empty means all virtual hosts."""
+    queue_pattern: str = "*"
+
+
+class ClusterExporter(Exporter):
+    """Exports one reachable cluster from the console's live state."""
+
+    # Clients and exchanges require a request to each node, so only /metrics/detailed has them.
+    per_object_families = frozenset({*QUEUE_FAMILIES, EXTRA_QUEUE_FAMILY, REPLICA_FAMILY})
+
+    def __init__(self, exposition: Exposition, cluster: Cluster, state: State, selection: Selection) -> None:
+        super().__init__(exposition, state.cluster_name or cluster.slug, cluster.slug)
+        self._cluster = cluster
+        self._state = state
+        self._selection = selection
+        # The watcher thread changes the state's dictionaries.
+        self._all_nodes = state.nodes.copy()
+        self._all_queues = state.queues.copy().values()
+
+    def _labels(self, **labels: str) -> Labels:
+        return {"cluster": self._cluster.slug, **labels}
+
+    def _add_status(self) -> None:
+        replicas: defaultdict[str, list[Replica]] = defaultdict(list)
+        for queue in self._all_queues:
+            for replica in queue.replicas:
+                replicas[replica.node].append(replica)
+        for name, node in self._all_nodes.items():
+            self._exposition.add(CONSOLE_PREFIX, EXTRA_METRICS, [(node, self._labels(node=name))])
+            self._exposition.add(
+                CONSOLE_PREFIX, NODE_LAG_METRICS, [(replicas[name], self._labels(node=name))]
+            )
+        self._exposition.add(CONSOLE_PREFIX, CLUSTER_METRICS, [(self._state, self._labels())])
+
+    def _add_objects(self, families: Set[str], prefix: str) -> None:
+        super()._add_objects(families, prefix)
+        if EXTRA_QUEUE_FAMILY in families:
+            self._exposition.add(CONSOLE_PREFIX, extra_queue_metrics(len(self._all_nodes)), self._queues())
+        if REPLICA_FAMILY in families:
+            followers = [
+                (replica, {**labels, "node": replica.node})
+                for queue, labels in self._queues()
+                for replica in queue.replicas
+                if replica.role != "leader"
+            ]
+            self._exposition.add(CONSOLE_PREFIX, REPLICA_LAG_METRICS, followers)
+
+    def _version_labels(self, node: Node) -> Labels:
+        return {"rabbitmq_version": node.version or ""}
+
+    def _nodes(self) -> Labeled[Node]:
+        return [(node, self._labels(node=name)) for name, node in self._all_nodes.items() if node.running]
+
+    def _queues_by_leader(self) -> Labeled[Collection[Queue]]:
+        by_leader: dict[str, list[Queue]] = {node: [] for node in (*self._all_nodes, NO_NODE)}
+        for queue in self._all_queues:
+            by_leader.setdefault(queue.leader or NO_NODE, []).append(queue)
+        return [(queues, self._labels(node=node)) for node, queues in by_leader.items()]
+
+    def _queues(self) -> Labeled[Queue]:
+        return self._selected_queues
+
+    @cached_property
+    def _selected_queues(self) -> Labeled[Queue]:
+        """The first matching queues by name. Cached, so that the omitted queues are reported once."""
+        vhosts, matches = self._selection.vhosts, matcher(self._selection.queue_pattern)
+        matching = [
+            queue
+            for queue in self._all_queues
+            if (not vhosts or queue.vhost in vhosts) and matches(queue.name)
+        ]
+        selected = sorted(matching, key=lambda queue: queue.key)[: self._selection.max_count]
+        self._add_omitted("queue", len(matching) - len(selected))
+        return [
+            (queue, self._labels(node=queue.leader or NO_NODE, vhost=queue.vhost, queue=queue.name))
+            for queue in selected
+        ]
+
+    def _connections(self) -> Labeled[Connection]:
+        rows = self._read(
+            "connection", lambda: [self._cluster.adapter().clients().connections(self._query())]
+        )
+        return [(row, self._client_labels(row, connection=row.id)) for row in rows]
+
+    def _channels(self) -> Labeled[Channel]:
+        rows = self._read("channel", lambda: [self._cluster.adapter().clients().channels(self._query())])
+        return [
+            (row, self._client_labels(row, connection=row.connection, channel=str(row.number)))
+            for row in rows
+        ]
+
+    def _query(self) -> Query:
+        vhosts = self._selection.vhosts
+        return Query(count=self._selection.max_count, vhost=min(vhosts) if len(vhosts) == 1 else "")
+
+    def _client_labels(self, client: Connection | Channel, **labels: str) -> Labels:
+        return self._labels(node=client.node, vhost=client.vhost, user=client.user, **labels)
+
+    def _exchanges(self) -> Labeled[Exchange]:
+        rows = self._read("exchange", self._list_busiest_exchanges)
+        return [(row, self._labels(vhost=row.vhost, exchange=row.name)) for row in rows]
+
+    def _list_busiest_exchanges(self) -> list[Listing[Exchange]]:
+        topology = self._cluster.adapter().topology()
+        listings = [
+            topology.exchanges_with_statistics(
+                Query(vhost=vhost, sort="published", descending=True, count=self._selection.max_count)
+            )
+            for vhost in self._selection.vhosts or ("",)
+        ]
+        # Without the counts of one node, Prometheus would take the lower sums for a counter reset.
+        return [] if any(listing.silent for listing in listings) else listings
+
+    def _read(self, kind: str, list_objects: Callable[[], list[Listing[T]]]) -> list[T]:
+        """Return the rows of the listings, or none if the request fails, so that the scrape still succeeds."""
+        try:
+            listings = list_objects()
+        except ClusterError as error:
+            logger.warning("Cannot export the %s metrics of cluster %s: %s", kind, self._cluster.slug, error)
+            return []
+        if listings:
+            self._add_omitted(kind, sum(listing.total - len(listing.rows) for listing in listings))
+        return [row for listing in listings for row in listing.rows]
+
+    def _add_omitted(self, kind: str, count: int) -> None:
+        help = "Objects omitted from this scrape because of the export limit"
+        self._exposition.add_sample(
+            f"{CONSOLE_PREFIX}metrics_truncated", help, count, self._labels(kind=kind)
+        )
+
+
+def export_all(clusters: Collection[Cluster], selection: Selection | None = None) -> Exposition:
     """Export console, cluster and node metrics. Queues are aggregated unless ``selection`` is given."""
     exposition = Exposition()
-    _add_console(exposition, clusters)
-    for cluster, state in _reachable_states(exposition, clusters):
-        broker.add_identity(exposition, cluster.slug, state, "per-object" if selection else "aggregated")
-        broker.add_node_metrics(exposition, cluster.slug, state, nodes.NODE_FAMILIES, RABBITMQ_PREFIX)
-        broker.add_extra_node_metrics(exposition, cluster.slug, state)
-        broker.add_cluster_metrics(exposition, cluster.slug, state)
-        if selection:
-            _add_queues(exposition, cluster.slug, state, selection, FAMILIES, RABBITMQ_PREFIX)
-        else:
-            broker.add_aggregated_queue_metrics(exposition, cluster.slug, state)
-    return exposition
-
-
-def export_detailed(
-    clusters: Collection[Cluster], selection: broker.ExportedQueues, families: Set[str]
-) -> Exposition:
-    """Export the requested ``families`` (from ``FAMILIES``) per queue, connection and channel.
-
-    Only the identity and build metrics share names with the aggregated endpoint, so both can be scraped.
-    """
-    exposition = Exposition()
-    for cluster, state in _load_states(clusters):
-        if state.connection_error is not None:
-            continue
-        broker.add_identity(exposition, cluster.slug, state, "detailed")
-        node_families = [family for family in _DETAILED_NODE_FAMILIES if family in families]
-        broker.add_node_metrics(exposition, cluster.slug, state, node_families, DETAILED_PREFIX)
-        if not families.isdisjoint({*QUEUE_FAMILIES, EXTRA_QUEUE_FAMILY, REPLICA_FAMILY}):
-            _add_queues(exposition, cluster.slug, state, selection, families, DETAILED_PREFIX)
-        _add_clients(exposition, cluster, selection, families)
-        if EXCHANGE_FAMILY in families:
-            _add_exchanges(exposition, cluster, selection)
-    return exposition
-
-
-def _add_console(exposition: Exposition, clusters: Collection[Cluster]) -> None:
     console.add_process_metrics(exposition)
     try:
         console.add_stored_metrics(exposition, clusters)
@@ -98,6 +193,24 @@ def _add_console(exposition: Exposition, clusters: Collection[Cluster]) -> None:
         console.add_database_up(exposition, False)
     else:
         console.add_database_up(exposition, True)
+    for cluster, state in _load_states(clusters):
+        exposition.add(CONSOLE_PREFIX, AVAILABILITY_METRICS, [(state, {"cluster": cluster.slug})])
+        if state.connection_error is not None:
+            continue
+        if selection is None:
+            ClusterExporter(exposition, cluster, state, Selection()).add_aggregated()
+        else:
+            ClusterExporter(exposition, cluster, state, selection).add_per_object()
+    return exposition
+
+
+def export_detailed(clusters: Collection[Cluster], selection: Selection, families: Set[str]) -> Exposition:
+    """Export the requested ``families``, which are from ``FAMILIES``."""
+    exposition = Exposition()
+    for cluster, state in _load_states(clusters):
+        if state.connection_error is None:
+            ClusterExporter(exposition, cluster, state, selection).add_detailed(families)
+    return exposition
 
 
 def export_without_database() -> Exposition:
@@ -108,77 +221,7 @@ def export_without_database() -> Exposition:
     return exposition
 
 
-def _reachable_states(exposition: Exposition, clusters: Collection[Cluster]) -> list[tuple[Cluster, State]]:
-    """Add the availability of all clusters, and return the reachable ones with their states."""
-    states = _load_states(clusters)
-    for cluster, state in states:
-        broker.add_availability(exposition, cluster.slug, state)
-    return [(cluster, state) for cluster, state in states if state.connection_error is None]
-
-
 def _load_states(clusters: Collection[Cluster]) -> list[tuple[Cluster, State]]:
     for cluster in clusters:
         restart_if_reconfigured(cluster)
     return [(cluster, get_state(cluster)) for cluster in clusters]
-
-
-def _add_queues(
-    exposition: Exposition,
-    cluster: str,
-    state: State,
-    selection: broker.ExportedQueues,
-    families: Collection[str],
-    prefix: str,
-) -> None:
-    selected, omitted = selection.select(state)
-    selected_metrics = [
-        metric for family, metrics in QUEUE_FAMILIES.items() if family in families for metric in metrics
-    ]
-    if selected_metrics:
-        broker.add_queue_types(exposition, cluster, selected, prefix)
-        broker.add_per_queue_metrics(exposition, cluster, selected, dict.fromkeys(selected_metrics), prefix)
-    if EXTRA_QUEUE_FAMILY in families:
-        extra_metrics = (*queues.EXTRA_METRICS, queues.missing_replicas_metric(len(state.nodes)))
-        broker.add_per_queue_metrics(exposition, cluster, selected, extra_metrics, CONSOLE_PREFIX)
-    if REPLICA_FAMILY in families:
-        broker.add_per_replica_metrics(exposition, cluster, selected)
-    broker.add_truncated_count(exposition, cluster, "queue", omitted)
-
-
-def _add_clients(
-    exposition: Exposition, cluster: Cluster, selection: broker.ExportedQueues, families: Set[str]
-) -> None:
-    if families.isdisjoint({*CONNECTION_FAMILIES, *CHANNEL_FAMILIES}):
-        return
-    try:
-        omitted = clients.add_client_metrics(
-            exposition, cluster.slug, cluster.adapter().clients(), selection, families
-        )
-    except ClusterError as error:
-        logger.warning("Cannot export the client metrics of cluster %s: %s", cluster.slug, error)
-        return
-    for kind, count in omitted.items():
-        broker.add_truncated_count(exposition, cluster.slug, kind, count)
-
-
-def _add_exchanges(exposition: Exposition, cluster: Cluster, selection: broker.ExportedQueues) -> None:
-    """Add the counters of the exchanges that have received the most messages."""
-    topology = cluster.adapter().topology()
-    try:
-        listings = [
-            topology.exchanges_with_statistics(
-                Query(vhost=vhost, sort="published", descending=True, count=selection.max_count)
-            )
-            for vhost in selection.vhosts or ("",)
-        ]
-    except ClusterError as error:
-        logger.warning("Cannot export the exchange metrics of cluster %s: %s", cluster.slug, error)
-        return
-    if any(listing.silent for listing in listings):
-        return  # Prometheus would take the lower sums for a counter reset.
-    for exchange in (row for listing in listings for row in listing.rows):
-        labels = {"cluster": cluster.slug, "vhost": exchange.vhost, "exchange": exchange.name}
-        for metric in EXCHANGE_METRICS:
-            exposition.add_metric(metric, exchange, labels, DETAILED_PREFIX)
-    omitted = sum(listing.total - len(listing.rows) for listing in listings)
-    broker.add_truncated_count(exposition, cluster.slug, "exchange", omitted)

@@ -1,17 +1,21 @@
-"""The queue metrics that only the console exports."""
+"""The queue and replica metrics that only the console exports."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
+from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.fault_domains import target_replica_count
-from brokers.adapters.types import Queue
-from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric
+from brokers.adapters.types import Queue, Replica
+from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric, aggregate
 from monitoring.timeseries import live
 
 QueueMetric = ExportedMetric[Queue]
+ReplicaMetric = ExportedMetric[Replica]
+
+EXTRA_QUEUE_FAMILY: Final = "mqconsole_queue_metrics"
+REPLICA_FAMILY: Final = "replica_metrics"
 
 
 def oldest_age(queue: Queue) -> float | None:
@@ -84,15 +88,36 @@ EXTRA_METRICS: Final = (
 """Metrics that have no RabbitMQ equivalent."""
 
 
-@lru_cache(maxsize=64)
-def missing_replicas_metric(node_count: int) -> QueueMetric:
-    """Return the metric for missing replicas in a cluster of ``node_count`` nodes."""
+def missing_replicas(queue: Queue, node_count: int) -> int | None:
+    """Return how many running replicas a replicated queue lacks in a cluster of ``node_count`` nodes."""
+    if not queue.replicated:
+        return None
+    target = max(len(queue.replicas), target_replica_count(queue, node_count))
+    return max(0, target - queue.online_replica_count)
 
-    def value(queue: Queue) -> float | None:
-        if not queue.replicated:
-            return None
-        return max(
-            0, max(len(queue.replicas), target_replica_count(queue, node_count)) - queue.online_replica_count
-        )
 
-    return QueueMetric("queue_replicas_missing", "Running replicas missing from the target count", value)
+def extra_queue_metrics(node_count: int) -> tuple[QueueMetric, ...]:
+    """Return the metrics of ``EXTRA_QUEUE_FAMILY`` for a cluster of ``node_count`` nodes."""
+    missing = QueueMetric(
+        "queue_replicas_missing",
+        "Running replicas missing from the target count",
+        lambda queue: missing_replicas(queue, node_count),
+    )
+    return (*EXTRA_METRICS, missing)
+
+
+REPLICA_LAG_METRICS: Final = (
+    ReplicaMetric("replica_lag_entries", "Log entries behind the leader", lambda replica: replica.lag),
+    ReplicaMetric("replica_lag_bytes", "Log bytes behind the leader", lambda replica: replica.lag_bytes),
+    ReplicaMetric(
+        "replica_lag_seconds",
+        "Time since the replica was last caught up",
+        lambda replica: replica.lag_seconds,
+    ),
+)
+NODE_LAG_METRICS: Final = tuple(
+    aggregate(
+        replace(lag, name=f"node_{lag.name}", help=f"{lag.help}, maximum over the node's replicas"), max
+    )
+    for lag in REPLICA_LAG_METRICS
+)

@@ -19,7 +19,6 @@ from brokers.http_api.console.headers import OTHER_PROXY_HEADERS
 from brokers.http_api.prometheus.exposition import Exposition
 from brokers.models import Cluster
 from monitoring.prometheus import endpoints
-from monitoring.prometheus.broker import ExportedQueues
 from mqconsole.accounts.client_ip import client_address, parse_networks
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.roles import SEE
@@ -92,7 +91,7 @@ class MetricsView(View):
         """Return the metrics of ``clusters``. Raise ``ApiError`` if the query is invalid."""
         return endpoints.export_all(clusters)
 
-    def selected_queues(self) -> ExportedQueues:
+    def selected_queues(self) -> endpoints.Selection:
         """Return the queues that ``?vhost=`` and ``?queue=`` select. Raise ``ApiError`` if they are invalid."""
         query = self.request.GET
         pattern = query.get("queue", "*")
@@ -100,7 +99,7 @@ class MetricsView(View):
             raise ApiError(
                 400, "invalid-parameter", f"The queue pattern exceeds {MAX_PATTERN_LENGTH} characters."
             )
-        return ExportedQueues(settings.MQ_METRICS_OBJECTS, frozenset(query.getlist("vhost")), pattern)
+        return endpoints.Selection(settings.MQ_METRICS_OBJECTS, frozenset(query.getlist("vhost")), pattern)
 
     def _clusters(self) -> list[Cluster]:
         request = self.request

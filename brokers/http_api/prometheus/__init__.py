@@ -1,4 +1,5 @@
 """Prometheus metrics with the names of RabbitMQ's exporter.
 
-``app`` serves the metrics of one node. The console exports the same definitions for whole clusters.
+``nodes``, ``queues`` and ``objects`` declare the metrics, and ``exporter`` assigns them to the endpoints.
+``scrape`` supplies the objects of one node, and ``monitoring.prometheus`` those of whole clusters.
 """

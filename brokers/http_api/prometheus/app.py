@@ -13,7 +13,8 @@ from starlette.types import Receive, Scope, Send
 
 from brokers.engine.control.protocol import ControlError
 from brokers.http_api.gateway import Gateway
-from brokers.http_api.prometheus.scrape import Scrape
+from brokers.http_api.prometheus.exposition import Exposition
+from brokers.http_api.prometheus.scrape import NodeExporter
 
 _ALLOW: Final = {"allow": "HEAD, GET, OPTIONS"}
 _GZIP_LEVEL: Final = 1
@@ -42,17 +43,16 @@ class MetricsApp:
         if request.method not in ("GET", "HEAD"):
             status = HTTPStatus.OK if request.method == "OPTIONS" else HTTPStatus.METHOD_NOT_ALLOWED
             return Response(None, status, _ALLOW)
+        exposition, query = Exposition(), request.query_params
         try:
             match request.scope["path"].removesuffix("/"):
                 case "/metrics" if not self._is_per_object:
-                    exposition = Scrape(self._gateway).export_aggregated()
+                    NodeExporter(exposition, self._gateway).add_aggregated()
                 case "/metrics" | "/metrics/per-object":
-                    exposition = Scrape(self._gateway).export_per_object()
+                    NodeExporter(exposition, self._gateway).add_per_object()
                 case "/metrics/detailed":
-                    query = request.query_params
-                    exposition = Scrape(self._gateway).export_detailed(
-                        query.getlist("family"), query.getlist("vhost")
-                    )
+                    exporter = NodeExporter(exposition, self._gateway, query.getlist("vhost"))
+                    exporter.add_detailed(set(query.getlist("family")))
                 case _:
                     return PlainTextResponse(
                         "Unknown path. Use /metrics, /metrics/per-object or /metrics/detailed.\n",

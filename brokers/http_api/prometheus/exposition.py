@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, Literal, TypeVar
 
 from prometheus_client.exposition import choose_encoder
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.metrics_core import Metric
 
 T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
@@ -19,6 +19,8 @@ CONSOLE_PREFIX: Final = "mqconsole_"
 GAUGE: Final = "gauge"
 COUNTER: Final = "counter"
 Labels = Mapping[str, str]
+Labeled = Sequence[tuple[T, Labels]]
+"""Objects, each with the labels that identify it."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,30 +36,42 @@ class ExportedMetric(Generic[T_contra]):
     """Constant labels, added to the labels of each object."""
 
 
+def aggregate(
+    metric: ExportedMetric[T], combine: Callable[[list[float]], float], *, empty: float | None = None
+) -> ExportedMetric[Collection[T]]:
+    """Return a metric that combines the known values of a group of objects. An empty group has ``empty``."""
+
+    def value(objects: Collection[T]) -> float | None:
+        known = [value for value in map(metric.value, objects) if value is not None]
+        return combine(known) if known else None if objects else empty
+
+    return ExportedMetric(metric.name, metric.help, value, metric.type, metric.labels)
+
+
 class Exposition:
     """A prometheus_client registry for one response. Families stay in insertion order."""
 
     def __init__(self) -> None:
         self._families: dict[str, Metric] = {}
-        self._labels: dict[str, tuple[str, ...]] = {}
 
-    def add_metric(self, metric: ExportedMetric[T], obj: T, labels: Labels, prefix: str = "") -> None:
-        """Add the value of ``metric`` for ``obj``, if known. All its samples need the same label names."""
-        value = metric.value(obj)
-        if value is not None:
-            self.add_sample(
-                prefix + metric.name, metric.help, value, {**labels, **metric.labels}, metric.type
-            )
+    def add(self, prefix: str, metrics: Collection[ExportedMetric[T]], objects: Labeled[T]) -> None:
+        """Add the value of each metric for each object, if it is known."""
+        for obj, labels in objects:
+            for metric in metrics:
+                if (value := metric.value(obj)) is not None:
+                    self.add_sample(
+                        prefix + metric.name, metric.help, value, {**labels, **metric.labels}, metric.type
+                    )
 
     def add_sample(self, name: str, help: str, value: float, labels: Labels, type: str = GAUGE) -> None:
-        family = self._families.get(name)
-        if family is None:
-            family_class = CounterMetricFamily if type == COUNTER else GaugeMetricFamily
-            family = self._families[name] = family_class(name, help, labels=tuple(labels))
-            self._labels[name] = tuple(labels)
+        """Add one sample. The name of a counter must end with ``_total``."""
+        if name not in self._families:
+            self._families[name] = Metric(
+                name.removesuffix("_total") if type == COUNTER else name, help, type
+            )
         # One name that is not valid UTF-8 must not fail the whole scrape.
-        values = [labels[label].encode("utf-8", "backslashreplace").decode() for label in self._labels[name]]
-        family.add_metric(values, value)  # type: ignore[attr-defined]  # both family classes have add_metric
+        valid = {label: text.encode("utf-8", "backslashreplace").decode() for label, text in labels.items()}
+        self._families[name].add_sample(name, valid, value)
 
     def add_families(self, families: Iterable[Metric]) -> None:
         """Add families from another collector."""

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.engine.control.rows import Node
-from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric, Exposition, Labels
+from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric
 
 AMQP_LABELS: Final = {"protocol": "amqp091"}
 AT_LEAST_ONCE: Final = "at_least_once"
@@ -216,16 +216,6 @@ def queue_type_metrics(queue_type: str) -> tuple[NodeMetric, ...]:
             *(total_dead_lettered, COUNTER, dead_letter_labels),
         ),
     )
-
-
-def add_family(exposition: Exposition, family: str, node: Node, labels: Labels, prefix: str) -> None:
-    """Add the metrics of ``node`` that belong to ``family``, a key of ``NODE_FAMILIES``."""
-    metrics = list(NODE_FAMILIES[family])
-    if family == "global":
-        for queue_type in node.queue_totals:
-            metrics += queue_type_metrics(queue_type)
-    for metric in metrics:
-        exposition.add_metric(metric, node, labels, prefix)
 
 
 CHANNEL_TOTALS: Final = (

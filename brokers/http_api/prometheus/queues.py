@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from brokers.engine.control.rows import Queue
-from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric, Exposition, Labels
+from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric
 
 QueueMetric = ExportedMetric[Queue]
 
+QUEUE_COUNT: Final = QueueMetric("queues", "Queues", lambda queue: 1)
 _CONSUMERS: Final = QueueMetric("queue_consumers", "Consumers of the queue", lambda queue: queue.consumers)
 _BYTES: Final = QueueMetric("queue_messages_bytes", "Total size of message bodies", lambda queue: queue.bytes)
 
@@ -53,23 +54,10 @@ QUEUE_FAMILIES: Final[Mapping[str, tuple[QueueMetric, ...]]] = {
 
 
 AGGREGATED_METRICS: Final = (
-    QueueMetric("queues", "Queues", lambda queue: 1),
+    QUEUE_COUNT,
     *QUEUE_FAMILIES["queue_coarse_metrics"],
     _CONSUMERS,
     *QUEUE_FAMILIES["ra_metrics"],
     _BYTES,
 )
 """The metrics that the aggregated endpoint exports as sums per leader node."""
-
-
-def sum_metric(metric: QueueMetric, queues: Iterable[Queue]) -> float | None:
-    """Sum ``metric`` over ``queues``. Return None if there are queues and none of them reports it."""
-    values = [metric.value(queue) for queue in queues]
-    known = [value for value in values if value is not None]
-    return sum(known) if known or not values else None
-
-
-def add_queue_info(exposition: Exposition, queue: Queue, labels: Labels, prefix: str) -> None:
-    """Add the type of a queue, as reported by its leader."""
-    info = {**labels, "queue_type": f"rabbit_{queue.type}_queue", "membership": "leader"}
-    exposition.add_sample(f"{prefix}queue_info", "Queue type", 1, info)

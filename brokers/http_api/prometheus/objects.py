@@ -1,15 +1,17 @@
-"""Connection and channel metrics, by the families of RabbitMQ's ``/metrics/detailed``."""
+"""Connection, channel and exchange metrics, by the families of RabbitMQ's ``/metrics/detailed``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Final
 
+from brokers.engine.control.definition_rows import Exchange
 from brokers.engine.control.rows import Channel, Connection
 from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric
 
 ConnectionMetric = ExportedMetric[Connection]
 ChannelMetric = ExportedMetric[Channel]
+ExchangeMetric = ExportedMetric[Exchange]
 
 CONNECTION_FAMILIES: Final[Mapping[str, tuple[ConnectionMetric, ...]]] = {
     "connection_coarse_metrics": (
@@ -55,6 +57,29 @@ CHANNEL_FAMILIES: Final[Mapping[str, tuple[ChannelMetric, ...]]] = {
             "channel_prefetch",
             "Prefetch limit shared by the channel's consumers (0 means unlimited)",
             lambda channel: channel.shared_prefetch,
+        ),
+    ),
+}
+
+EXCHANGE_FAMILIES: Final[Mapping[str, tuple[ExchangeMetric, ...]]] = {
+    "exchange_metrics": (
+        ExchangeMetric(
+            "exchange_messages_published_total",
+            "Messages published to the exchange",
+            lambda exchange: exchange.published,
+            COUNTER,
+        ),
+        ExchangeMetric(
+            "exchange_messages_unroutable_dropped_total",
+            "Unroutable non-mandatory messages dropped",
+            lambda exchange: exchange.dropped,
+            COUNTER,
+        ),
+        ExchangeMetric(
+            "exchange_messages_unroutable_returned_total",
+            "Unroutable mandatory messages returned to publishers",
+            lambda exchange: exchange.returned,
+            COUNTER,
         ),
     ),
 }
