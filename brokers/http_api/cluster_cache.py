@@ -6,18 +6,17 @@ With this cache, the node encodes each row once per change.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing
 from typing import Any, Final, NamedTuple
 
 from brokers.engine.control.client import NodeUnreachable
 from brokers.engine.control.protocol import ControlError, timed_out, unavailable
 from brokers.engine.control.rows import Row
+from brokers.utils.change_stream import Follower, update_records
 
 IDLE_TIMEOUT_S: Final = 300.0
 """The cache stops following the node after this time without a request."""
@@ -77,17 +76,14 @@ class ClusterState:
         self._header |= {
             key: change[key] for key in ("version", "cluster", "answered_by", "metadata") if key in change
         }
-        # Removals come first, because the same change can contain a new queue with the same name.
         removed = change.get("removed", {})
-        for name in removed.get("nodes", ()):
-            self._nodes.pop(name, None)
-        for vhost, name in removed.get("queues", ()):
-            self._queues.pop((vhost, name), None)
-            self._samples.pop((vhost, name), None)
-        self._nodes |= {row["name"]: row for row in change["nodes"]}
-        for row in change["queues"]:
-            key = row["vhost"], row["name"]
-            self._queues[key], self._samples[key] = row, QueueSample.from_row(row)
+        update_records(self._nodes, {row["name"]: row for row in change["nodes"]}, removed.get("nodes", ()))
+        rows = {(row["vhost"], row["name"]): row for row in change["queues"]}
+        removed_keys = [(vhost, name) for vhost, name in removed.get("queues", ())]
+        update_records(self._queues, rows, removed_keys)
+        update_records(
+            self._samples, {key: QueueSample.from_row(row) for key, row in rows.items()}, removed_keys
+        )
         self.sequence = change["sequence"]
         if not self.history or now // SAMPLE_INTERVAL_S != self.history[-1][0] // SAMPLE_INTERVAL_S:
             self.history.append((now, self._samples.copy()))
@@ -96,43 +92,38 @@ class ClusterState:
         return {**self._header, "nodes": list(self._nodes.values()), "queues": list(self._queues.values())}
 
 
-class _Subscription:
-    """One connection to the change stream, followed by its own thread. ``changed`` guards all attributes."""
+class _Subscription(Follower[Row]):
+    """One connection to the change stream. ``changed`` guards all attributes."""
 
     def __init__(self, open_stream: OpenStream, changed: threading.Condition, idle_timeout_s: float) -> None:
+        super().__init__("cluster cache", open_stream)
         self.state = ClusterState()
         self.used_at = time.monotonic()
         self.end_reason: str | None = None
-        self._open_stream = open_stream
         self._changed = changed
         self._idle_timeout_s = idle_timeout_s
-        threading.Thread(target=self._run, name="cluster cache", daemon=True).start()
 
     def end(self, reason: str) -> None:
-        """Stop using the state. The thread exits at the next change; a node's uptime changes every second."""
+        """Stop following the stream, and wake the requests that wait for it."""
         with self._changed:
             self.end_reason = self.end_reason or reason
             self._changed.notify_all()
+        self.stop()
 
-    def _run(self) -> None:
-        try:
-            asyncio.run(self._follow())
-        except (NodeUnreachable, ControlError) as error:
+    def _apply(self, change: Row) -> None:
+        with self._changed:
+            self.state.apply(change, time.time())
+            self._changed.notify_all()
+            if time.monotonic() - self.used_at > self._idle_timeout_s:
+                self.end("it was not used")
+
+    def _on_lost(self, error: Exception | None) -> None:
+        # The next request opens a new subscription at once, because a restarted node has new sequence numbers.
+        if isinstance(error, NodeUnreachable | ControlError):
             _log.info("the change stream ended, and the next request will reopen it: %s", error)
-            self.end(str(error))
-        finally:
-            self.end("the node closed it")
-
-    async def _follow(self) -> None:
-        async with aclosing(self._open_stream()) as changes:
-            async for change in changes:
-                with self._changed:
-                    self.state.apply(change, time.time())
-                    self._changed.notify_all()
-                    if time.monotonic() - self.used_at > self._idle_timeout_s:
-                        self.end("it was not used")
-                    if self.end_reason is not None:
-                        return
+        elif error is not None:
+            _log.error("cannot follow the change stream; the next request will reopen it", exc_info=error)
+        self.end("the node closed it" if error is None else str(error))
 
 
 class ClusterCache:
@@ -169,5 +160,6 @@ class ClusterCache:
     def _subscribe(self) -> _Subscription:
         if self._subscription is None or self._subscription.end_reason is not None:
             self._subscription = _Subscription(self._open_stream, self._changed, self._idle_timeout_s)
+            self._subscription.start()
         self._subscription.used_at = time.monotonic()
         return self._subscription

@@ -17,6 +17,7 @@ from brokers.adapters.health import Health
 from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey
 from brokers.live.history import RecentSamples, Sample
 from brokers.live.ranking import QueueIndex
+from brokers.utils.change_stream import update_records
 from brokers.utils.permission_scope import Scope
 
 T = TypeVar("T")
@@ -225,18 +226,17 @@ class State:
         )
         if change.full:
             return self._replace(change)
-        for node in change.nodes:
-            self.nodes[node.name] = node
-        for queue in change.queues:
-            self._put(queue.key, queue)
+        update_records(self.nodes, {node.name: node for node in change.nodes}, change.removed_nodes)
+        changed = {queue.key: queue for queue in change.queues}
+        for previous in update_records(self.queues, changed, change.removed_queues):
+            self._sums.add(previous, -1)
+        for queue in changed.values():
+            self._sums.add(queue)
+        self.totals = self._sums.totals(self.rates)
         for key in change.removed_queues:
-            self._put(key, None)
             self.histories.pop(key, None)
             self.sparklines.pop(key, None)
-        self.totals = self._sums.totals(self.rates)
-        for name in change.removed_nodes:
-            self.nodes.pop(name, None)
-        touched = frozenset(queue.key for queue in change.queues) | frozenset(change.removed_queues)
+        touched = frozenset((*changed, *change.removed_queues))
         self._unsampled |= touched
         if touched:
             self._sequence += 1
@@ -254,19 +254,10 @@ class State:
         """Apply ``change`` to ``internal_queues``. Return the keys of those that changed or were removed."""
         changed = {queue.key: queue for queue in change.queues if queue.is_internal}
         removed = {key for key in change.removed_queues if key[0] == CONSOLE_VHOST}
-        merged = changed if change.full else self.internal_queues | changed
-        self.internal_queues = {key: queue for key, queue in merged.items() if key not in removed}
+        queues = {} if change.full else self.internal_queues.copy()
+        update_records(queues, changed, removed)
+        self.internal_queues = queues
         return frozenset((*changed, *removed))
-
-    def _put(self, key: QueueKey, queue: Queue | None) -> None:
-        previous = self.queues.get(key)
-        if previous is not None:
-            self._sums.add(previous, -1)
-        if queue is None:
-            self.queues.pop(key, None)
-        else:
-            self._sums.add(queue)
-            self.queues[key] = queue
 
     def _replace(self, change: ClusterUpdate) -> Delta:
         # Swap in new dictionaries, so that readers never see a partly filled one.

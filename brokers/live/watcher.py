@@ -7,14 +7,14 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from contextlib import aclosing
 from typing import Final
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import ClusterUpdate
 from brokers.live.history import SAMPLE_INTERVAL_S
-from brokers.live.state import UNREACHABLE_AFTER_S, Delta, State
+from brokers.live.state import Delta, State
+from brokers.utils.change_stream import Follower
 
 logger = logging.getLogger(__name__)
 
@@ -25,64 +25,39 @@ INITIAL_STATE_TIMEOUT_S: Final = 3.0
 """How long pages wait for the first state after a watcher starts."""
 
 
-class ClusterWatcher:
+class ClusterWatcher(Follower[ClusterUpdate]):
     """Follows one cluster's changes until it is stopped or the process exits."""
 
     def __init__(
         self, cluster: Cluster, name: str, connection_key: object = None, listeners: tuple[Listener, ...] = ()
     ) -> None:
+        super().__init__(f"watch {name}", cluster.watch)
         self.state = State()
         self.connection_key = connection_key
         """Identifies the connection settings that this watcher was started with, to detect a change."""
         self.started_at = time.monotonic()
         self.listeners = listeners
-        self._cluster = cluster
-        self._name = name
-        self._loop_and_task: tuple[asyncio.AbstractEventLoop, asyncio.Task[None]] | None = None
-        self._thread = threading.Thread(target=self._run, name=f"watch {name}", daemon=True)
-
-    def start(self) -> None:
-        """Start the watcher thread."""
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Stop following the cluster. Listeners may still receive one more change."""
-        if self._loop_and_task is not None:
-            loop, task = self._loop_and_task
-            loop.call_soon_threadsafe(task.cancel)
 
     def add_listener(self, listener: Listener) -> None:
         """Call ``listener`` for every future change."""
         self.listeners += (listener,)
 
-    def _run(self) -> None:
-        asyncio.run(self._follow_until_stopped())
+    def _apply(self, change: ClusterUpdate) -> None:
+        self._notify(self.state.apply(change))
 
-    async def _follow_until_stopped(self) -> None:
-        task = asyncio.create_task(self._follow_forever())
-        self._loop_and_task = asyncio.get_running_loop(), task
-        await asyncio.wait([task])
-
-    async def _follow_forever(self) -> None:
-        sampler = asyncio.create_task(self._sample_periodically())
-        try:
-            while True:
-                try:
-                    await self._follow()
-                    reason = "the change stream ended"
-                except Exception as error:
-                    # If this thread died, every page would freeze. Report the error and retry.
-                    logger.exception("watching %s failed; retrying", self._name)
-                    reason = f"the console could not process the cluster's response: {error}"
-                self._notify(self.state.apply(ClusterUpdate(lost=reason)))
-                await asyncio.sleep(UNREACHABLE_AFTER_S)
-        finally:
-            sampler.cancel()
+    def _on_lost(self, error: Exception | None) -> None:
+        reason = "the change stream ended"
+        if error is not None:  # Adapters report an unreachable cluster as a change, so this is unexpected.
+            logger.error("%s failed; retrying", self._name, exc_info=error)
+            reason = f"the console could not process the cluster's response: {error}"
+        self._apply(ClusterUpdate(lost=reason))
 
     async def _follow(self) -> None:
-        async with aclosing(self._cluster.watch()) as changes:
-            async for change in changes:
-                self._notify(self.state.apply(change))
+        sampler = asyncio.create_task(self._sample_periodically())
+        try:
+            await super()._follow()
+        finally:
+            sampler.cancel()
 
     async def _sample_periodically(self) -> None:
         while True:
