@@ -6,9 +6,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from brokers.adapters.interfaces.topology import Policy
-from brokers.adapters.queue_behavior import as_model, merged_definition
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.queue_behavior import behavior_of, strictest
 from brokers.adapters.types import Queue
-from brokers.engine.core.queue.settings import Overflow, QueueSettings, resolve_settings
+from brokers.engine.core.queue.settings import Overflow, QueueSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,25 +30,22 @@ class PredictedLoss:
         return bool(self.dropped or self.expired or self.unused_for is not None)
 
 
-def matching_queues(policy: Policy, queues: Iterable[Queue]) -> list[Queue]:
-    """Return the queues that ``policy`` matches, even if another policy takes precedence."""
-    model_policy = as_model(policy)
-    return [
-        queue
-        for queue in queues
-        if queue.vhost == policy.vhost and model_policy.applies_to(queue.name, *queue.policy_targets)
-    ]
+def matching_queues(matcher: PolicyMatcher, policy: Policy, queues: Iterable[Queue]) -> list[Queue]:
+    """Return the queues that ``policy`` may match, even if another policy takes precedence."""
+    return [queue for queue in queues if matcher.applies(policy, queue) is not False]
 
 
 def predict_losses(
-    queues: Iterable[Queue], before: Sequence[Policy], after: Sequence[Policy]
+    matcher: PolicyMatcher, queues: Iterable[Queue], before: Sequence[Policy], after: Sequence[Policy]
 ) -> list[PredictedLoss]:
-    """Return the messages that ``queues`` would lose if the policies change from ``before`` to ``after``."""
-    predictions = (
-        _predict_loss(queue, _effective_settings(queue, before), _effective_settings(queue, after))
-        for queue in queues
-    )
-    return [loss for loss in predictions if loss]
+    """Return the messages that ``queues`` could lose if the policies change from ``before`` to ``after``."""
+    losses = []
+    for queue in queues:
+        old = behavior_of(queue, matcher.definition(queue, before))
+        new = strictest([behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)])
+        if loss := _predict_loss(queue, old.settings, new.settings):
+            losses.append(loss)
+    return losses
 
 
 def _predict_loss(queue: Queue, old: QueueSettings, new: QueueSettings) -> PredictedLoss:
@@ -84,7 +82,3 @@ def _count_expired(queue: Queue, limits: QueueSettings) -> int:
 def _count_removable(queue: Queue) -> int:
     """Return how many of a queue's messages a TTL or length limit could remove, or 0 if that is unknown."""
     return (queue.messages if queue.type == "stream" else queue.ready) or 0
-
-
-def _effective_settings(queue: Queue, policies: Sequence[Policy]) -> QueueSettings:
-    return resolve_settings(queue.arguments, queue.type, merged_definition(queue, policies))

@@ -93,17 +93,6 @@ def lowest(limits: Iterable[int | None]) -> int | None:
     return min((limit for limit in limits if limit is not None), default=None)
 
 
-def merged_definition(queue: Queue, policies: Sequence[Policy]) -> Mapping[str, object]:
-    """Return the merged definitions of the policy and the operator policy that apply to ``queue``."""
-    return model.merge_policies(*(effective_policy(queue, policies, operator=flag) for flag in (False, True)))
-
-
-def effective_policy(queue: Queue, policies: Sequence[Policy], *, operator: bool) -> model.Policy | None:
-    """Return the policy, or the operator policy, that applies to ``queue``."""
-    candidates = [policy for policy in policies if (policy.vhost, policy.operator) == (queue.vhost, operator)]
-    return model.select_policy(list(map(as_model, candidates)), queue.name, *queue.policy_targets)
-
-
 def as_model(policy: Policy) -> model.Policy:
     """Convert a policy to the embedded broker's ``Policy`` class, which can be matched against queue names."""
     return model.Policy(

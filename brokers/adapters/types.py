@@ -104,11 +104,6 @@ class Queue(rows.Queue):
         return self.type in ("quorum", "stream")
 
     @property
-    def policy_targets(self) -> tuple[str, str]:
-        """The ``apply-to`` values of policies that match this queue, besides ``all``."""
-        return "queues", "streams" if self.type == "stream" else f"{self.type}_queues"
-
-    @property
     def in_memory(self) -> bool:
         """True if the queue is lost when its node stops."""
         return not self.replicated and not self.on_disk

@@ -8,7 +8,7 @@ from typing import Any
 from brokers.adapters.definition_items import Definitions, Row, items_of, policies_in, policy_in
 from brokers.adapters.entries import PAUSE_FIELD
 from brokers.adapters.interfaces.content import definition_key
-from brokers.adapters.queue_behavior import effective_policy
+from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
 from brokers.backups.manifest import SavedQueue
 from brokers.backups.renaming import Renaming
@@ -94,7 +94,7 @@ def dependencies(definitions: Definitions, queue_rows: Sequence[Row]) -> Definit
     for queue in map(queue_from_definition, queue_rows):
         exchanges.add((queue.vhost, queue.arguments.get("x-dead-letter-exchange")))
         for is_operator in (False, True):
-            if policy := effective_policy(queue, all_policies, operator=is_operator):
+            if policy := PolicyMatcher().select(queue, all_policies, operator=is_operator):
                 policies.add((queue.vhost, policy.name, is_operator))
                 exchanges.add((queue.vhost, policy.definition.get("dead-letter-exchange")))
     required: dict[str, list[Row]] = {"bindings": bindings}

@@ -379,9 +379,10 @@ class SetPolicy(OperationType[SetPolicyParameters]):
             raise PreconditionFailed(_("The pattern is not a valid regular expression: %s") % error) from None
         policy = params.policy
         others = [p for p in policies if p is not before]
-        matching = matching_queues(policy, cluster.snapshot().queues)
+        matcher = cluster.topology().policy_matcher()
+        matching = matching_queues(matcher, policy, cluster.snapshot().queues)
         competing = [p for p in others if p.operator == policy.operator and p.priority >= policy.priority]
-        losses = predict_losses(matching, policies, [*others, policy])
+        losses = predict_losses(matcher, matching, policies, [*others, policy])
         return Plan(
             tuple(_policy_lines(params, before, [queue.name for queue in matching])),
             (*_loss_warnings(losses), *_policy_warnings(params, bool(matching), competing)),
@@ -520,11 +521,9 @@ class DeletePolicy(OperationType[PolicyParameters]):
             % {"count": f"{policy.queues:,}"},
             _("Its settings (%s) will stop applying immediately.") % ", ".join(policy.definition),
         ]
-        losses = predict_losses(
-            matching_queues(policy, cluster.snapshot().queues),
-            policies,
-            [p for p in policies if p is not policy],
-        )
+        matcher = cluster.topology().policy_matcher()
+        matching = matching_queues(matcher, policy, cluster.snapshot().queues)
+        losses = predict_losses(matcher, matching, policies, [p for p in policies if p is not policy])
         basis = {"policy": str(policy), "loses": bool(losses)}
         return Plan(tuple(lines), tuple(_loss_warnings(losses)), basis, params)
 

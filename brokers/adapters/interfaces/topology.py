@@ -7,8 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from brokers.adapters.listing import ALL, Listing, Query
+from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import QueueBehavior as QueueBehavior
-from brokers.adapters.queue_behavior import behavior_of, merged_definition
+from brokers.adapters.queue_behavior import behavior_of
 from brokers.adapters.types import Queue, QueueKey
 from brokers.engine.control.definition_rows import (
     Arguments,
@@ -88,6 +89,10 @@ class Topology(ABC):
     def effective_settings(self, queue: QueueKey) -> EffectiveSettings:
         """Return a queue's effective policies and the origin of each of its settings."""
 
+    def policy_matcher(self) -> PolicyMatcher:
+        """Return the matcher that predicts which policies this cluster applies."""
+        return PolicyMatcher()
+
     def behaviors(
         self, queues: Sequence[Queue], extra: Sequence[Policy] = ()
     ) -> dict[QueueKey, QueueBehavior]:
@@ -96,8 +101,8 @@ class Topology(ABC):
         Only the key, the type and the arguments of a queue are read, so it does not need to exist yet. If it is
         uncertain which policy applies, the strictest limits are returned.
         """
-        policies = [*self.policies(), *extra]
-        return {queue.key: behavior_of(queue, merged_definition(queue, policies)) for queue in queues}
+        policies, matcher = [*self.policies(), *extra], self.policy_matcher()
+        return {queue.key: behavior_of(queue, matcher.definition(queue, policies)) for queue in queues}
 
     def route_all(self, vhost: str, exchange: str, routing_keys: Iterable[str]) -> Iterator[RoutingResult]:
         """Yield the queues that a message would be routed to, for each of ``routing_keys``."""

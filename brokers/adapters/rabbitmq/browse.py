@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from functools import reduce
 from typing import Final, Literal
 
-from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
@@ -20,10 +19,10 @@ from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.interfaces.topology import Overflow
 from brokers.adapters.queue_behavior import lowest
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.policy_resolution import possible_definitions
+from brokers.adapters.rabbitmq.policies import declared_queue, parse_policies
+from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import STREAM_PEEK_UNSUPPORTED
-from brokers.adapters.types import Queue
 from brokers.engine.core.queue.settings import DEFAULT_DELIVERY_LIMIT
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import join_texts
@@ -71,14 +70,8 @@ def check_browsable(management: Management, queue: Row, method: Method) -> int |
     return _check_delivery_limit(management, queue) if queue_type == "quorum" else None
 
 
-def _queue_of(row: Row) -> Queue:
-    return Queue(
-        row["vhost"], row["name"], row.get("type") or "classic", arguments=as_table(row.get("arguments"))
-    )
-
-
 def _drops_head(management: Management, row: Row) -> bool:
-    queue = _queue_of(row)
+    queue = declared_queue(row)
     settings = RabbitMQTopology(management).behaviors([queue])[queue.key].settings
     return settings.is_bounded and settings.overflow is Overflow.DROP_HEAD
 
@@ -112,9 +105,7 @@ def _delivery_limit_error(
         "that is requeued more than %(limit)s times."
     ) % {"name": repr(queue["name"]), "limit": f"{limit:,}"}
     advised, minimum = {"delivery-limit": ADVISED_DELIVERY_LIMIT}, f"{MIN_SAFE_DELIVERY_LIMIT:,}"
-    policy = [
-        {"name": "advised", "pattern": ".*", "apply-to": "queues", "priority": 0, "definition": advised}
-    ]
+    policy = [{"vhost": queue["vhost"], "name": "advised", "pattern": ".*", "definition": advised}]
     if _is_unsafe(delivery_limit(queue, policy, [], version)):
         remedy = _(
             "The limit is the queue's x-delivery-limit argument, which no policy can raise. Use a "
@@ -138,14 +129,13 @@ def delivery_limit(
 ) -> int | None:
     """Return the lowest delivery limit that policies and ``x-delivery-limit`` can give a quorum queue, or None."""
     argument = as_table(queue.get("arguments")).get("x-delivery-limit")
-    candidates = [
-        policy_of({**row, "vhost": queue["vhost"]}, operator=is_operator)
-        for is_operator, rows in ((False, policies), (True, operator_policies))
-        for row in rows
-    ]
+    candidates = parse_policies(policies, operator_policies)
+    pairs = RabbitMQPolicyMatcher(version).reported_or_possible_pairs(
+        declared_queue(queue), candidates, report
+    )
     return lowest(
         _resolve((policy.get("delivery-limit"), operator.get("delivery-limit"), argument), version)
-        for policy, operator in possible_definitions(_queue_of(queue), candidates, version, report)
+        for policy, operator in pairs
     )
 
 

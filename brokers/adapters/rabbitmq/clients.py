@@ -63,6 +63,7 @@ class RabbitMQClients(Clients):
     def __init__(self, management: Management) -> None:
         self._api = management
         self._get = management.get
+        self._version = management.version
         self._delete = management.delete
 
     def connections(self, query: Query = ALL) -> Listing[Connection]:
@@ -165,9 +166,7 @@ class RabbitMQClients(Clients):
 
     def close(self, connection: str, reason: str) -> None:
         truncated = " ".join(reason.split()).encode()[:MAX_REASON_BYTES].decode(errors="ignore")
-        release = parse_release(
-            str(self._get("overview", columns="rabbitmq_version").get("rabbitmq_version"))
-        )
+        release = parse_release(self._version())
         # HTTP header values are sent as Latin-1.
         encoded = (
             truncated.encode("latin-1", "replace") if release >= LATIN_1_HEADERS_SINCE else truncated.encode()

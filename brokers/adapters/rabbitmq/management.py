@@ -75,6 +75,11 @@ class Management:
         with expect_rabbitmq_response():
             return [parse(row) for row in self.get(*path)]
 
+    def version(self) -> str:
+        """Return the version of the node that responds, such as ``4.2.5``, or "" if it reports none."""
+        with expect_rabbitmq_response():
+            return str(self.get("overview", columns="rabbitmq_version").get("rabbitmq_version", ""))
+
     def put(self, *path: str, body: Mapping[str, Any]) -> bool:
         """Create or update the resource at ``path``, and return whether it is new."""
         return self._send("PUT", path, {}, body).status == 201

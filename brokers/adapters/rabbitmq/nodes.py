@@ -113,8 +113,7 @@ class RabbitMQNodes(Nodes):
         self._management.call("DELETE", *_replicas_path(queue), "delete", body={"node": node})
 
     def _check_release(self) -> None:
-        overview = self._management.get("overview", columns="rabbitmq_version")
-        if reason := unsupported_for_release(str(overview.get("rabbitmq_version"))).get("change_replicas"):
+        if reason := unsupported_for_release(self._management.version()).get("change_replicas"):
             raise RequestRejected(reason)
 
     def drain(self, node: str, *, close_clients: bool = False) -> DrainStatus:

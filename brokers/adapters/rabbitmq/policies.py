@@ -1,41 +1,36 @@
-"""RabbitMQ policies: which one applies to a queue, to how many queues, and where settings come from."""
+"""RabbitMQ policies: which one applies to a queue, and where settings come from."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from brokers.adapters.compat.policies import is_supported_by_queue_type, policy_of
+from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, TWO_TIER_PRIORITIES, parse_release
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import EffectiveSettings, Overflow, Policy, PolicyCandidate, Setting
-from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of, strictest
-from brokers.adapters.rabbitmq.model import build_vhost_model, group_by_vhost
-from brokers.adapters.rabbitmq.policy_resolution import Definition, possible_definitions
+from brokers.adapters.policy_matching import Definition
+from brokers.adapters.queue_behavior import Priorities, QueueBehavior, as_model, behavior_of, strictest
+from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.types import Queue
-from brokers.engine.core.metadata.policies import Policy as EnginePolicy
-from brokers.engine.core.metadata.policies import effective_policy, merge_policies
-from brokers.engine.core.metadata.setting_sources import Candidate as Covering
-from brokers.engine.core.metadata.setting_sources import Origin, matching_policies, setting_origins
+from brokers.engine.core.metadata.policies import merge_definitions
+from brokers.engine.core.metadata.setting_sources import Origin, explain_settings, rank_candidates
 
 SHARED_DEFAULTS: Final = ("overflow",)
 """The queue settings whose defaults are the same in RabbitMQ and in the embedded broker, so they can be shown."""
 
 
-def count_by_operator_policy(queues: Iterable[Row], operators: Iterable[Row]) -> Counter[tuple[str, str]]:
-    """Count the queues under each operator policy (vhost, name). RabbitMQ needs statistics for this."""
-    counts: Counter[tuple[str, str]] = Counter()
-    for name, rows in group_by_vhost(operators).items():
-        model = build_vhost_model(
-            name, queues=(row for row in queues if row["vhost"] == name), operator_policies=rows
-        )
-        for queue in model.queues.values():
-            operator = effective_policy(model, queue)[1]
-            if operator is not None:
-                counts[name, operator.name] += 1
-    return counts
+def declared_queue(row: Row) -> Queue:
+    """Return the key, the type and the arguments of a queue row, which determine its policies and settings."""
+    return Queue(
+        row["vhost"], row["name"], row.get("type") or "classic", arguments=as_table(row.get("arguments"))
+    )
+
+
+def parse_policies(regular: Iterable[Row], operator: Iterable[Row]) -> list[Policy]:
+    """Parse the rows of ``/api/policies`` and ``/api/operator-policies`` into one list."""
+    return [*map(policy_of, regular), *(policy_of(row, operator=True) for row in operator)]
 
 
 def behavior_in(
@@ -47,11 +42,8 @@ def behavior_in(
 ) -> QueueBehavior:
     """Return the strictest TTL, limits and overflow mode that ``queue`` may have under ``policies``."""
     release = parse_release(version)
-    definitions = (
-        merge_policies(*(EnginePolicy("", "", definition=definition) for definition in pair))
-        for pair in possible_definitions(queue, policies, release, report, planned)
-    )
-    return strictest([_behavior_under(definition, queue, release) for definition in definitions])
+    pairs = RabbitMQPolicyMatcher(release).reported_or_possible_pairs(queue, policies, report, planned)
+    return strictest([_behavior_under(merge_definitions(*pair), queue, release) for pair in pairs])
 
 
 def _behavior_under(definition: Definition, queue: Queue, release: tuple[int, ...]) -> QueueBehavior:
@@ -72,74 +64,36 @@ def _behavior_under(definition: Definition, queue: Queue, release: tuple[int, ..
     )
 
 
-def _applicable_rows(rows: Iterable[Row], queue_type: str, reported_name: str | None) -> list[Row]:
-    """Return the policies that a queue type supports, plus the one that RabbitMQ reports as applied."""
-    return [
-        row
-        for row in rows
-        if row["name"] == reported_name
-        or is_supported_by_queue_type(as_table(row.get("definition")), queue_type)
-    ]
-
-
 def compute_effective_settings(
-    queue: Row, policies: Sequence[Row], operators: Sequence[Row], version: str
+    matcher: RabbitMQPolicyMatcher, row: Row, policies: Sequence[Policy]
 ) -> EffectiveSettings:
-    """Compute a queue's effective policies and the origin of each setting from management API responses."""
-    policies = _applicable_rows(policies, queue.get("type", ""), queue.get("policy"))
-    operators = _applicable_rows(operators, queue.get("type", ""), queue.get("operator_policy"))
-    model = build_vhost_model(queue["vhost"], queues=[queue], policies=policies, operator_policies=operators)
-    info = model.queues[queue["name"]]
-    matching = _prefer_reported(matching_policies(model.policies.values(), info), queue.get("policy"))
-    operator_matching = _prefer_reported(
-        matching_policies(model.operator_policies.values(), info), queue.get("operator_policy")
-    )
-    # Among equal priorities, the model might pick a different policy than RabbitMQ did.
-    model.policies = {item.policy.name: item.policy for item in matching[:1]}
-    model.operator_policies = {item.policy.name: item.policy for item in operator_matching[:1]}
-    visible_defaults = SHARED_DEFAULTS if info.type != "stream" else ()
-    if parse_release(version) >= DEFAULT_DELIVERY_LIMIT_SINCE:
+    """Compute the effective policies of the queue ``row``, and the origin of each of its settings."""
+    queue = declared_queue(row)
+    regular = _candidates(matcher, queue, [p for p in policies if not p.operator], row.get("policy"))
+    operator = _candidates(matcher, queue, [p for p in policies if p.operator], row.get("operator_policy"))
+    policy, operator_policy = (ranked[0].policy if ranked else None for ranked in (regular, operator))
+    visible_defaults = SHARED_DEFAULTS if queue.type != "stream" else ()
+    if matcher.release >= DEFAULT_DELIVERY_LIMIT_SINCE:
         visible_defaults = (*visible_defaults, "delivery-limit")
+    models = (as_model(item) if item else None for item in (policy, operator_policy))
     settings = tuple(
         Setting(item.name, item.value, item.origin.value, tuple((o.value, v) for o, v in item.sources))
-        for item in setting_origins(model, info)
+        for item in explain_settings(queue.arguments, queue.type, *models)
         if item.origin is not Origin.DEFAULT or item.name in visible_defaults
     )
-    regular_candidates, operator_candidates = (
-        _to_candidates(policies, matching),
-        _to_candidates(operators, operator_matching, operator=True),
-    )
-    return EffectiveSettings(
-        regular_candidates[0].policy if regular_candidates else None,
-        operator_candidates[0].policy if operator_candidates else None,
-        regular_candidates,
-        operator_candidates,
-        settings,
-    )
+    return EffectiveSettings(policy, operator_policy, regular, operator, settings)
 
 
-def _prefer_reported(matching: tuple[Covering, ...], name: str | None) -> tuple[Covering, ...]:
-    """Put the policy that RabbitMQ reports first. It picks arbitrarily among equal priorities."""
-    if not matching or matching[0].why != "name":
-        return matching
-    tied = [candidate for candidate in matching if candidate.policy.priority == matching[0].policy.priority]
-    selected = next((candidate for candidate in tied if candidate.policy.name == name), matching[0])
-    return (
-        replace(selected, in_force=True, why="chosen"),
-        *(
-            replace(candidate, in_force=False, why="passed-over")
-            for candidate in tied
-            if candidate is not selected
-        ),
-        *matching[len(tied) :],
-    )
-
-
-def _to_candidates(
-    rows: Iterable[Row], matching: Iterable[Covering], *, operator: bool = False
+def _candidates(
+    matcher: RabbitMQPolicyMatcher, queue: Queue, policies: Iterable[Policy], reported: str | None
 ) -> tuple[PolicyCandidate, ...]:
-    policies = {row["name"]: policy_of(row, operator=operator) for row in rows}
-    return tuple(
-        PolicyCandidate(policies[candidate.policy.name], candidate.in_force, candidate.why)
-        for candidate in matching
-    )
+    """Rank the policies that certainly match ``queue``, and the one that RabbitMQ has ``reported`` for it."""
+    matching = {
+        policy.name: policy
+        for policy in policies
+        if matcher.applies(policy, queue)
+        # The report shows that RabbitMQ accepts the policy's keys, but it can be older than the pattern.
+        or (policy.name == reported and matcher.applies(replace(policy, definition={}), queue) is not False)
+    }
+    ranked = rank_candidates(map(as_model, matching.values()), chosen=reported or "")
+    return tuple(PolicyCandidate(matching[item.policy.name], item.in_force, item.why) for item in ranked)

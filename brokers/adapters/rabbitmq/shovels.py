@@ -78,8 +78,8 @@ class RabbitMQShovels(Shovels):
 
     @expect_rabbitmq_response()
     def supports_local(self) -> bool:
-        release = self._api.get("overview", columns="rabbitmq_version").get("rabbitmq_version")
-        return parse_release(str(release)) >= LOCAL_SHOVELS and self._get_optional("shovels") is not None
+        release = parse_release(self._api.version())
+        return release >= LOCAL_SHOVELS and self._get_optional("shovels") is not None
 
     @expect_rabbitmq_response()
     def local_endpoints(self, vhost: str) -> Sequence[Endpoint]:

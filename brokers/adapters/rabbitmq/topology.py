@@ -10,7 +10,7 @@ from typing import Any, Final
 from uuid import uuid4
 
 from brokers.adapters.compat.definitions import EMBEDDED_ONLY_KEYS
-from brokers.adapters.compat.policies import policy_of
+from brokers.adapters.compat.releases import parse_release
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import (
@@ -31,8 +31,10 @@ from brokers.adapters.rabbitmq.model import build_vhost_model
 from brokers.adapters.rabbitmq.policies import (
     behavior_in,
     compute_effective_settings,
-    count_by_operator_policy,
+    declared_queue,
+    parse_policies,
 )
+from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.route import route
 from brokers.adapters.rabbitmq.rows import message_rate, rate
 from brokers.adapters.types import Queue, QueueKey
@@ -166,51 +168,40 @@ class RabbitMQTopology(Topology):
     @expect_rabbitmq_response()
     def policies(self, vhost: str = "") -> tuple[Policy, ...]:
         vhost_path = (vhost,) if vhost else ()
-        policies, operators = (
-            self._api.get("policies", *vhost_path),
-            self._api.get("operator-policies", *vhost_path),
-        )
-        if not policies and not operators:
+        policies = self._read_policies(*vhost_path)
+        if not policies:
             return ()
-        queues = self._api.get("queues", *vhost_path, **WITHOUT_STATS)
-        by_queue = Counter((row["vhost"], row.get("policy")) for row in queues)
+        rows = self._api.get("queues", *vhost_path, **WITHOUT_STATS)
+        queues = Counter((row["vhost"], row.get("policy"), False) for row in rows)
         exchanges = Counter(
-            (row["vhost"], row.get("policy")) for row in self._api.get("exchanges", *vhost_path)
+            (row["vhost"], row.get("policy"), False) for row in self._api.get("exchanges", *vhost_path)
         )
-        by_operator = count_by_operator_policy(queues, operators)
-        return (
-            *(
-                policy_of(
-                    row,
-                    queues=by_queue[row["vhost"], row["name"]],
-                    exchanges=exchanges[row["vhost"], row["name"]],
-                )
-                for row in policies
-            ),
-            *(
-                policy_of(row, operator=True, queues=by_operator[row["vhost"], row["name"]])
-                for row in operators
-            ),
+        if any(policy.operator for policy in policies):
+            # RabbitMQ reports the operator policy of a queue only with statistics.
+            matcher = self.policy_matcher()
+            selected = (matcher.select(declared_queue(row), policies, operator=True) for row in rows)
+            queues.update((policy.vhost, policy.name, True) for policy in selected if policy)
+        by_key = {(policy.vhost, policy.name, policy.operator): policy for policy in policies}
+        return tuple(
+            replace(policy, queues=queues[key], exchanges=exchanges[key]) for key, policy in by_key.items()
         )
+
+    def _read_policies(self, *vhost: str) -> list[Policy]:
+        return parse_policies(self._api.get("policies", *vhost), self._api.get("operator-policies", *vhost))
+
+    def policy_matcher(self) -> RabbitMQPolicyMatcher:
+        return RabbitMQPolicyMatcher(parse_release(self._api.version()))
 
     @expect_rabbitmq_response()
     def effective_settings(self, queue: QueueKey) -> EffectiveSettings:
         row = self._api.get("queues", *queue)
-        version = str(self._api.get("overview").get("rabbitmq_version", ""))
-        policies = self._api.get("policies", queue[0])
-        return compute_effective_settings(
-            row, policies, self._api.get("operator-policies", queue[0]), version
-        )
+        return compute_effective_settings(self.policy_matcher(), row, self._read_policies(queue[0]))
 
     @expect_rabbitmq_response()
     def behaviors(
         self, queues: Sequence[Queue], extra: Sequence[Policy] = ()
     ) -> dict[QueueKey, QueueBehavior]:
-        version = str(self._api.get("overview", columns="rabbitmq_version").get("rabbitmq_version", ""))
-        policies = [
-            *(policy_of(row) for row in self._api.get("policies")),
-            *(policy_of(row, operator=True) for row in self._api.get("operator-policies")),
-        ]
+        version, policies = self._api.version(), self._read_policies()
         # Without policies there is nothing to report, and the virtual host may not exist yet.
         vhosts = {policy.vhost for policy in policies}
         reports = self._policy_reports([queue.key for queue in queues if queue.vhost in vhosts])

@@ -10,7 +10,8 @@ from brokers.adapters.definition_items import Definitions, label_of, policies_in
 from brokers.adapters.entries import priorities_in
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
-from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of, merged_definition
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of
 from brokers.adapters.types import Queue, QueueKey
 from brokers.backups.message_loader import RestoreTarget
 from brokers.backups.parts import clip_blocks
@@ -88,7 +89,9 @@ def _source_behaviors(
         for key, row in arguments.items()
     ]
     if not any(target.saved.moments for target in targets):
-        return {queue.key: behavior_of(queue, merged_definition(queue, policies)) for queue in queues}
+        return {
+            queue.key: behavior_of(queue, PolicyMatcher().definition(queue, policies)) for queue in queues
+        }
     # Only RabbitMQ's backups have a time index. They do not record the release, so the destination's rules apply.
     behaviors = cluster.topology().behaviors(
         [replace(queue, vhost=_ISOLATED + queue.vhost) for queue in queues],

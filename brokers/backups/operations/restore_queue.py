@@ -12,7 +12,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.definition_items import policies_in
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.queue_behavior import behavior_of, merged_definition
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.queue_behavior import behavior_of
 from brokers.backups.archive.coverage import MAX_STALENESS_S, Gap
 from brokers.backups.archive.queue_index import Track
 from brokers.backups.archive.recovered_queue import RecoveredQueue
@@ -131,7 +132,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         policies = policies_in(definitions.creatable)
         behaviors = cluster.topology().behaviors(existing or [archived], policies)
         [queue] = recount_bounded(cluster, existing, behaviors) or [archived]
-        before = behavior_of(archived, merged_definition(archived, policies_in(definitions.wanted)))
+        before = behavior_of(archived, PolicyMatcher().definition(archived, policies_in(definitions.wanted)))
         yield Transfer(queue, behaviors[queue.key], params.messages, params.bytes, before)
 
     def steps(

@@ -22,12 +22,13 @@ from django.utils import timezone
 
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.compat.policies import UNSUPPORTED_KEYS, predict_definition
+from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
 from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
 from brokers.adapters.listing import ALL
+from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
 from brokers.moves import planning
 from brokers.moves.inspection import (
@@ -362,11 +363,10 @@ class QueueConversion:
             old = self._cluster.queue(self._vhost, self.name)
             self._bindings(self.name)  # fail early, because RabbitMQ cannot list some bindings
             # The future policy may set the dead-letter exchange.
-            future_definition = predict_definition(
-                (item for item in policies if not item.operator), self.name, "quorum"
-            )
+            matcher = self._topology.policy_matcher()
+            future = matcher.select(replace(old, type="quorum"), policies, operator=False)
             # Override all other policies, so that none drops messages from the temporary queue.
-            for operator, known in ((False, future_definition), (True, {})):
+            for operator, known in ((False, future.definition if future else {}), (True, {})):
                 pattern, definition = (
                     f"^{re.escape(self.temporary_name)}$",
                     {"max-length": UNLIMITED_LENGTH, **known},
@@ -799,17 +799,25 @@ def _conversion_refusal(
     return planning.move_refusal(queue) or conflicting_move(row, vhost, name)
 
 
-def _policy_warnings(moving: Iterable[Queue], policies: Iterable[Policy]) -> Iterator[str]:
+def _policy_warnings(
+    matcher: PolicyMatcher, moving: Iterable[Queue], policies: Sequence[Policy]
+) -> Iterator[str]:
     """Yield warnings about the policy settings that the queues lose or gain."""
     lost: dict[str, list[str]] = {}
     new: dict[str, list[str]] = {}
     for queue in moving:
-        before, after = (predict_definition(policies, queue.name, type_) for type_ in ("classic", "quorum"))
-        for name in before.keys() - after.keys() - UNSUPPORTED_KEYS["quorum"]:
+        before, after = (
+            {
+                f"{name}={value}": name
+                for definition in matcher.possible_definitions(replace(queue, type=type_), policies)
+                for name, value in definition.items()
+            }
+            for type_ in ("classic", "quorum")
+        )
+        for name in set(before.values()) - set(after.values()) - UNSUPPORTED_KEYS["quorum"]:
             lost.setdefault(name, []).append(queue.name)
-        for name, value in after.items():
-            if value != before.get(name):
-                new.setdefault(f"{name}={value}", []).append(queue.name)
+        for setting in after.keys() - before.keys():
+            new.setdefault(setting, []).append(queue.name)
     for setting, names in sorted(lost.items()):
         yield _(
             "No policy will set %(setting)s for these queues anymore: %(names)s. A policy with "
@@ -822,7 +830,7 @@ def _policy_warnings(moving: Iterable[Queue], policies: Iterable[Policy]) -> Ite
 
 
 def _behavior_warnings(
-    cluster: Cluster, moving: Sequence[Queue], known: Iterable[Queue], policies: Iterable[Policy]
+    cluster: Cluster, moving: Sequence[Queue], known: Iterable[Queue], policies: Sequence[Policy]
 ) -> Iterator[str]:
     """Yield warnings about the changes that affect clients. Raises ``ClusterError``."""
     topology = cluster.topology()
@@ -865,7 +873,7 @@ def _behavior_warnings(
         yield _(
             "Mirroring policies (%s) have no effect on quorum queues, which have their own replication."
         ) % format_names(sorted(mirroring))
-    yield from _policy_warnings(moving, policies)
+    yield from _policy_warnings(topology.policy_matcher(), moving, policies)
     if dead_letter_sources := [
         item.name for item in known if item.dead_letter_exchange == "" and item.dead_letter_key in names
     ]:

@@ -40,8 +40,8 @@ def test_a_pattern_that_only_pcre_understands_may_or_may_not_match(pattern: str)
     assert behavior(queue(), lenient, policy(".*", {"max-length": 10})).settings.max_length == 10
     row = {"vhost": "/", "name": "orders", "type": "quorum"}
     rows: list[dict[str, Any]] = [
-        {"name": "all", "pattern": ".*", "definition": {"delivery-limit": 10**9}},
-        {"name": "low", "pattern": pattern, "priority": 1, "definition": {"delivery-limit": 2}},
+        {"vhost": "/", "name": "all", "pattern": ".*", "definition": {"delivery-limit": 10**9}},
+        {"vhost": "/", "name": "low", "pattern": pattern, "priority": 1, "definition": {"delivery-limit": 2}},
     ]
     assert delivery_limit(row, rows, [], (4, 2)) == 2
 

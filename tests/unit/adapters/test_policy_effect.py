@@ -9,6 +9,8 @@ import pytest
 
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.types import Queue
 
 ORDERS = Queue("/", "orders", messages=5600, ready=5500, unacked=100, bytes=1_100_000, oldest_age=120.0)
@@ -16,7 +18,10 @@ ORDERS = Queue("/", "orders", messages=5600, ready=5500, unacked=100, bytes=1_10
 
 def lost(queue: Queue, definition: Mapping[str, object], *before: Policy) -> list[PredictedLoss]:
     return predict_losses(
-        [queue], before, [*before, Policy("/", "new", "^orders$", priority=5, definition=definition)]
+        PolicyMatcher(),
+        [queue],
+        before,
+        [*before, Policy("/", "new", "^orders$", priority=5, definition=definition)],
     )
 
 
@@ -70,4 +75,22 @@ def test_stream_loses_messages_beyond_max_size_and_age() -> None:
 
 def test_policy_matches_by_queue_type_and_virtual_host() -> None:
     queues = [ORDERS, replace(ORDERS, vhost="other"), replace(ORDERS, type="classic"), Queue("/", "else")]
-    assert matching_queues(Policy("/", "p", "^ord", "quorum_queues"), queues) == [ORDERS]
+    assert matching_queues(PolicyMatcher(), Policy("/", "p", "^ord", "quorum_queues"), queues) == [ORDERS]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "priority", "keys", "embedded", "rabbitmq"),
+    [
+        ("^orders$", 1, {}, 4500, 4500),
+        ("^orders$", 0, {}, 0, 4500),  # RabbitMQ may choose either policy of a tie.
+        (r"^\p{L}+$", 1, {}, 0, 4500),  # Only PCRE understands the pattern.
+        ("^orders$", 1, {"ha-mode": "all"}, 4500, 0),  # RabbitMQ ignores the policy for a quorum queue.
+    ],
+)
+def test_prediction_follows_the_rules_of_the_broker(
+    pattern: str, priority: int, keys: Mapping[str, object], embedded: int, rabbitmq: int
+) -> None:
+    before = [Policy("/", "a", ".*", definition={"delivery-limit": 5})]
+    after = [*before, Policy("/", "b", pattern, priority=priority, definition={"max-length": 1000, **keys})]
+    for matcher, dropped in ((PolicyMatcher(), embedded), (RabbitMQPolicyMatcher((4, 2)), rabbitmq)):
+        assert sum(loss.dropped for loss in predict_losses(matcher, [ORDERS], before, after)) == dropped

@@ -42,6 +42,11 @@ class Policy:
     priority: int = 0
     definition: Mapping[str, object] = field(default_factory=dict, hash=False)
 
+    @property
+    def precedence(self) -> tuple[int, str]:
+        """A sort key that puts the highest priority first. Ties go to the first by name."""
+        return -self.priority, self.name
+
     def applies_to(self, name: str, *kinds: str, budget: WorkBudget | None = None) -> bool:
         """Return whether the policy matches a resource called ``name`` of any of the ``APPLY_TO`` ``kinds``."""
         return self.apply_to in ("all", *kinds) and matches(self.pattern, name, budget)
@@ -64,9 +69,9 @@ def reported_pattern(stored: str) -> str:
 def select_policy(
     policies: Iterable[Policy], name: str, *kinds: str, budget: WorkBudget | None = None
 ) -> Policy | None:
-    """Return the matching policy with the highest priority, or None. Ties go to the first by name."""
+    """Return the matching policy that takes precedence, or None."""
     matching = [policy for policy in policies if policy.applies_to(name, *kinds, budget=budget)]
-    return min(matching, key=lambda policy: (-policy.priority, policy.name), default=None)
+    return min(matching, key=lambda policy: policy.precedence, default=None)
 
 
 def apply_to_kinds(type_: str) -> tuple[str, str]:
@@ -91,9 +96,14 @@ def policy_definition(vhost: VHost, queue: QueueInfo) -> dict[str, object]:
 
 
 def merge_policies(policy: Policy | None, operator: Policy | None) -> dict[str, object]:
+    """Merge the definitions of a policy and an operator policy, if present."""
+    return merge_definitions(policy.definition if policy else {}, operator.definition if operator else {})
+
+
+def merge_definitions(regular: Mapping[str, object], operator: Mapping[str, object]) -> dict[str, object]:
     """Merge two definitions. If both set a limit, the stricter one applies."""
-    definition = dict(policy.definition) if policy is not None else {}
-    for key, limit in operator.definition.items() if operator is not None else ():
+    definition = dict(regular)
+    for key, limit in operator.items():
         requested = definition.get(key)
         if (rank := gate_strictness(key, limit)) is not None:
             limit = requested if (gate_strictness(key, requested) or 0) < rank else limit

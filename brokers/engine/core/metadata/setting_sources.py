@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, Literal
 
-from brokers.engine.core.metadata.policies import Policy, apply_to_kinds, effective_policy, policy_definition
+from brokers.engine.core.metadata.policies import Policy, apply_to_kinds, effective_policy, merge_policies
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.queue.settings import gate_strictness, resolve_settings, strictness
@@ -57,37 +57,48 @@ DEFAULTED_SETTINGS: Final = ("overflow", "retention-bytes", "retention-ms")
 def matching_policies(policies: Iterable[Policy], queue: QueueInfo) -> tuple[Candidate, ...]:
     """Return the policies that match a queue, with the effective one first."""
     kinds = apply_to_kinds(queue.type)
-    matching = sorted(
-        (policy for policy in policies if policy.applies_to(queue.name, *kinds)),
-        key=lambda policy: (-policy.priority, policy.name),
-    )
-    if not matching:
+    return rank_candidates(policy for policy in policies if policy.applies_to(queue.name, *kinds))
+
+
+def rank_candidates(matching: Iterable[Policy], chosen: str | None = None) -> tuple[Candidate, ...]:
+    """Order matching policies by precedence. ``chosen`` names RabbitMQ's arbitrary choice, which wins a tie."""
+    ranked = sorted(matching, key=lambda policy: (-policy.priority, policy.name != chosen, policy.precedence))
+    if not ranked:
         return ()
-    first = matching[0]
-    ties = [policy.priority == first.priority for policy in matching[1:]]
-    why: SelectionReason = "only" if not ties else "name" if ties[0] else "priority"
+    first, *others = ranked
+    won_tie: SelectionReason = "name" if chosen is None else "chosen"
+    lost_tie: SelectionReason = "later-name" if chosen is None else "passed-over"
+    why: SelectionReason = (
+        "only" if not others else won_tie if others[0].priority == first.priority else "priority"
+    )
     return (
         Candidate(first, True, why),
         *(
-            Candidate(policy, False, "later-name" if is_tied else "lower-priority")
-            for policy, is_tied in zip(matching[1:], ties, strict=True)
+            Candidate(policy, False, lost_tie if policy.priority == first.priority else "lower-priority")
+            for policy in others
         ),
     )
 
 
 def setting_origins(vhost: VHost, queue: QueueInfo) -> tuple[Setting, ...]:
-    """Return the queue's explicit and default settings with their sources, sorted by name.
+    """Return ``explain_settings`` for a queue of the embedded cluster."""
+    return explain_settings(queue.arguments, queue.type, *effective_policy(vhost, queue))
+
+
+def explain_settings(
+    arguments: Mapping[str, object], queue_type: str, policy: Policy | None, operator: Policy | None
+) -> tuple[Setting, ...]:
+    """Return a queue's explicit and default settings with their sources, sorted by name.
 
     For limits, the strictest value applies. Otherwise the order of precedence is argument, operator policy,
     policy (see ``queue_settings`` and ``policies.policy_definition``).
     """
-    policy, operator = effective_policy(vhost, queue)
     sources = {
-        Origin.ARGUMENT: {name.removeprefix("x-"): value for name, value in queue.arguments.items()},
+        Origin.ARGUMENT: {name.removeprefix("x-"): value for name, value in arguments.items()},
         Origin.OPERATOR: dict(operator.definition) if operator is not None else {},
         Origin.POLICY: dict(policy.definition) if policy is not None else {},
     }
-    effective = resolve_settings(queue.arguments, queue.type, policy_definition(vhost, queue))
+    effective = resolve_settings(arguments, queue_type, merge_policies(policy, operator))
     defaults: dict[str, object] = {}
     if not effective.stream:
         defaults = {

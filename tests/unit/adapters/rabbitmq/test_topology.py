@@ -92,6 +92,16 @@ def test_policy_with_key_for_other_queue_type_is_skipped() -> None:
     assert {setting.name: setting.value for setting in result.settings}["delivery-limit"] == 20
 
 
+def test_reported_policy_is_shown_although_only_pcre_understands_its_pattern() -> None:
+    answers = {
+        **vhost(policies=[policy("pcre", r"^\p{L}+$", 1, max_length=5), policy("rest", "", 0, expires=7)]),
+        "queues/%2F/orders": queue("orders", policy="pcre"),
+        "overview": {"rabbitmq_version": "4.2.5"},
+    }
+    result = RabbitMQTopology(FakeManagementApi(answers).management).effective_settings(("/", "orders"))
+    assert [candidate.policy.name for candidate in result.candidates] == ["pcre", "rest"]
+
+
 def test_unbind_uses_rabbitmq_properties_key() -> None:
     bindings_path = "bindings/%2F/e/in/q/a%2Fb"
     canned = FakeManagementApi(

@@ -1,0 +1,58 @@
+"""Predicts which policies apply to a queue, for all previews and checks of the console."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import product
+
+from brokers.adapters.queue_behavior import as_model
+from brokers.adapters.types import Queue
+from brokers.engine.control.definition_rows import Policy
+from brokers.engine.core.metadata.policies import apply_to_kinds, merge_definitions
+
+Definition = Mapping[str, object]
+
+
+class PolicyMatcher:
+    """Matches policies with the engine's code. The RabbitMQ adapter adds the ways in which RabbitMQ differs.
+
+    Only the key and the type of a queue are read, so it does not need to exist yet.
+    """
+
+    def applies(self, policy: Policy, queue: Queue) -> bool | None:
+        """Return whether ``policy`` matches ``queue`` regardless of other policies, or None if that is unknown."""
+        return policy.vhost == queue.vhost and as_model(policy).applies_to(
+            queue.name, *apply_to_kinds(queue.type)
+        )
+
+    def select(self, queue: Queue, policies: Iterable[Policy], *, operator: bool) -> Policy | None:
+        """Return the policy, or the operator policy, that takes precedence among those that certainly match."""
+        matching = (
+            policy for policy in policies if policy.operator == operator and self.applies(policy, queue)
+        )
+        return min(matching, key=lambda policy: as_model(policy).precedence, default=None)
+
+    def possible_policies(
+        self, queue: Queue, policies: Sequence[Policy], *, operator: bool
+    ) -> list[Policy | None]:
+        """Return the result of ``select``, and then the policies that the broker may apply instead."""
+        return [self.select(queue, policies, operator=operator)]
+
+    def possible_pairs(self, queue: Queue, policies: Sequence[Policy]) -> list[tuple[Definition, Definition]]:
+        """Return the definitions of each possible pair of a policy and an operator policy; at least one pair."""
+        regular, operator = (
+            [
+                policy.definition if policy else {}
+                for policy in self.possible_policies(queue, policies, operator=flag)
+            ]
+            for flag in (False, True)
+        )
+        return list(product(regular, operator))
+
+    def possible_definitions(self, queue: Queue, policies: Sequence[Policy]) -> list[Definition]:
+        """Return each of the ``possible_pairs`` merged into one definition."""
+        return [merge_definitions(*pair) for pair in self.possible_pairs(queue, policies)]
+
+    def definition(self, queue: Queue, policies: Sequence[Policy]) -> Definition:
+        """Return the merged definition of the selected policy and operator policy."""
+        return self.possible_definitions(queue, policies)[0]
