@@ -1,0 +1,46 @@
+"""The package tables in docs/architecture.md agree with the import contracts."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+import pytest
+
+from brokers.supervisor.child import PROJECT_ROOT
+
+
+def documented_packages(heading: str, prefix: str) -> list[str]:
+    """Return the packages in the table whose first column has ``heading``, from top to bottom."""
+    text = (PROJECT_ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    table = text.partition(f"| {heading} | Content |\n| --- | --- |\n")[2].partition("\n\n")[0]
+    names = []
+    for line in table.splitlines():
+        package, content = line.strip("|").split("|")
+        if "Feature packages" in package:
+            names += [f"brokers.{name}" for name in re.findall("`(.+?)`", content)]
+        else:
+            names += [prefix + name for name in re.findall("`(.+?)`", package)]
+    return names
+
+
+@pytest.mark.parametrize(
+    ("contract", "heading", "prefix"),
+    [
+        ("Top-level packages are layered", "Package", ""),
+        ("The brokers app is layered", "Package", ""),
+        ("The engine is layered", "Package in `brokers.engine`", "brokers.engine."),
+    ],
+)
+def test_packages_are_documented_in_the_order_of_their_layers(
+    contract: str, heading: str, prefix: str
+) -> None:
+    project = tomllib.loads((PROJECT_ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    [layers] = (
+        item["layers"] for item in project["tool"]["importlinter"]["contracts"] if item["name"] == contract
+    )
+    layer_of = {name: number for number, layer in enumerate(layers) for name in re.findall(r"[\w.]+", layer)}
+    documented = [name for name in documented_packages(heading, prefix) if name in layer_of]
+    assert documented == sorted(documented, key=layer_of.__getitem__)
+    packages = {name for name in layer_of if (PROJECT_ROOT / name.replace(".", "/") / "__init__.py").exists()}
+    assert packages - {"brokers"} <= set(documented)
