@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
@@ -19,6 +19,7 @@ from brokers.live.history import SAMPLE_INTERVAL_S, WINDOW_S, RecentSamples, Sam
 
 WIDTH: Final = 600
 HEIGHT: Final = 100
+MIN_TOP: Final = 10.0
 _MAX_INTERPOLATION_GAP_S: Final = 1.6 * SAMPLE_INTERVAL_S
 """Across a longer gap between samples, the value is drawn as constant instead of interpolated."""
 
@@ -48,6 +49,33 @@ class Annotation:
     x: float = 0.0
 
 
+class Axes(NamedTuple):
+    """Maps the times from ``start`` to ``end``, and the values from zero to ``top``, to SVG coordinates."""
+
+    start: float
+    end: float
+    top: float
+
+    def x(self, at: float) -> float:
+        return min(float(WIDTH), max(0.0, WIDTH * (at - self.start) / (self.end - self.start)))
+
+    def y(self, value: float) -> float:
+        return HEIGHT * (1 - max(0.0, value) / self.top)
+
+    def polyline(self, series: Sequence[tuple[float, float]]) -> tuple[str, str]:
+        """Return the SVG points of a line through (time, value) pairs, and those of the area below it."""
+        if not series:
+            return "", ""
+        line = " ".join(f"{self.x(at):.1f},{self.y(value):.1f}" for at, value in series)
+        return line, f"{self.x(series[0][0]):.1f},{HEIGHT} {line} {self.x(series[-1][0]):.1f},{HEIGHT}"
+
+    def place(self, marks: Iterable[Annotation]) -> list[Annotation]:
+        """Return the ``marks`` that fall within the time range, with their ``x``."""
+        return [
+            replace(mark, x=round(self.x(mark.at), 1)) for mark in marks if self.start <= mark.at <= self.end
+        ]
+
+
 @dataclass(frozen=True, slots=True)
 class Chart:
     """Curves that share a time axis and a value axis from zero to ``top``."""
@@ -67,11 +95,7 @@ class Chart:
 
     def with_annotations(self, marks: Iterable[Annotation]) -> Chart:
         """Return a copy with those ``marks`` added that fall within the chart's time range."""
-        visible = (
-            replace(mark, x=round(_x(mark.at, self.end), 1))
-            for mark in marks
-            if 0 <= self.end - mark.at <= WINDOW_S
-        )
+        visible = Axes(self.end - WINDOW_S, self.end, self.top).place(marks)
         return replace(self, marks=(*self.marks, *visible))
 
     @property
@@ -112,14 +136,13 @@ def build_chart(
     """
     samples = list(history or ())
     all_values = (get_value(sample) for sample in samples for _, _, get_value in curves)
-    top = _round_up(max((value for value in all_values if not math.isnan(value)), default=0.0))
+    top = round_up(max((MIN_TOP, *(value for value in all_values if not math.isnan(value)))))
+    axes = Axes(now - WINDOW_S, now, top)
     lines = []
     times = ""
     for name, metric, get_value in curves:
         series = list(_step_series(samples, get_value, now))
-        points = [(_x(at, now), _y(value, top)) for at, value in series if not math.isnan(value)]
-        path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-        area = f"{points[0][0]:.1f},{HEIGHT} {path} {points[-1][0]:.1f},{HEIGHT}" if points else ""
+        path, area = axes.polyline([(at, value) for at, value in series if not math.isnan(value)])
         times = " ".join(f"{now - at:.1f}" for at, _ in series)
         values = " ".join(f"{value:.6g}" for _, value in series)
         last = get_value(samples[-1]) if samples else math.nan
@@ -147,17 +170,7 @@ def _step_series(
         yield now, previous[1]
 
 
-def _x(at: float, now: float) -> float:
-    return WIDTH * (1 - (now - at) / WINDOW_S)
-
-
-def _y(value: float, top: float) -> float:
-    return HEIGHT * (1 - value / top)
-
-
-def _round_up(value: float) -> float:
-    """Round up to a convenient axis maximum: 10, 20, 50, 100, 200, 500 and so on."""
-    if value <= 10:
-        return 10.0
+def round_up(value: float) -> float:
+    """Round a positive value up to a convenient axis maximum: 1, 2, 5, 10, 20, 50 and so on."""
     power = 10.0 ** math.floor(math.log10(value))
     return next(step * power for step in (1, 2, 5, 10) if value <= step * power * 1.0001)

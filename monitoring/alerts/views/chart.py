@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby
-from typing import Final
 
-from brokers.live.charts import Annotation
-
-WIDTH: Final = 600
-HEIGHT: Final = 100
+from brokers.live.charts import HEIGHT, WIDTH, Annotation, Axes
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,23 +40,10 @@ def draw(
     if not known_values or end <= start:
         return None
     top = _round_up(1.05 * max(*known_values, threshold or 0.0, 0.0))
-
-    def format_point(timestamp: float, value: float) -> str:
-        return f"{_x(timestamp, start, end):.1f},{_y(value, top):.1f}"
-
-    segments, areas = [], []
-    for segment in _split_at_gaps(at, values):
-        points = " ".join(format_point(timestamp, value) for timestamp, value in segment)
-        left, right = (_x(segment[edge][0], start, end) for edge in (0, -1))
-        segments.append(points)
-        areas.append(f"{left:.1f},{HEIGHT} {points} {right:.1f},{HEIGHT}")
-    visible = [
-        replace(annotation, x=round(_x(annotation.at, start, end), 1))
-        for annotation in annotations
-        if start <= annotation.at <= end
-    ]
-    height = None if threshold is None or not math.isfinite(threshold) else round(_y(threshold, top), 1)
-    return AlertChart(segments, areas, top, height, visible, start, end)
+    axes = Axes(start, end, top)
+    segments, areas = zip(*map(axes.polyline, _split_at_gaps(at, values)), strict=True)
+    height = None if threshold is None or not math.isfinite(threshold) else round(axes.y(threshold), 1)
+    return AlertChart(list(segments), list(areas), top, height, axes.place(annotations), start, end)
 
 
 def _split_at_gaps(
@@ -77,11 +60,3 @@ def _round_up(value: float) -> float:
         return 1.0
     step = 10.0 ** (math.floor(math.log10(value)) - 1)
     return float(f"{math.ceil(value / step) * step:.2g}")
-
-
-def _x(timestamp: float, start: float, end: float) -> float:
-    return WIDTH * (timestamp - start) / (end - start)
-
-
-def _y(value: float, top: float) -> float:
-    return HEIGHT * (1 - max(0.0, value) / top)

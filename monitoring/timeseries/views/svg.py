@@ -5,14 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
 
-from brokers.live.charts import Annotation
+from brokers.live.charts import HEIGHT, WIDTH, Annotation, Axes, round_up
 from monitoring.timeseries.views.lines import SeriesLine, format_value
 from monitoring.timeseries.views.selection import SeriesQuery
-
-WIDTH: Final = 600
-HEIGHT: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,16 +43,12 @@ def draw(lines: Sequence[SeriesLine], query: SeriesQuery, marks: Sequence[Annota
     """Draw ``lines``, which must share a unit, over the time range of ``query``."""
     max_value = max((value for line in lines for value in _known_values(line)), default=0.0)
     top = _round_up(max_value, binary=bool(lines) and lines[0].metric.unit in ("bytes", "bytes/s"))
-    span = query.end - query.start
-
-    def x(at: float) -> float:
-        return min(float(WIDTH), max(0.0, WIDTH * (at - query.start) / span))
-
+    axes = Axes(query.start, query.end, top)
     curves = [
         Curve(
             line,
-            _path(line.points.at, line.points.values, x, top),
-            "" if line.earlier is None else _path(line.points.at, line.earlier.values, x, top),
+            _path(line.points.at, line.points.values, axes),
+            "" if line.earlier is None else _path(line.points.at, line.earlier.values, axes),
         )
         for line in lines
     ]
@@ -65,7 +57,7 @@ def draw(lines: Sequence[SeriesLine], query: SeriesQuery, marks: Sequence[Annota
         curves,
         format_value(top, metric) if metric is not None else "",
         format_value(top / 2, metric) if metric is not None else "",
-        [replace(mark, x=round(x(mark.at), 1)) for mark in marks],
+        [replace(mark, x=round(axes.x(mark.at), 1)) for mark in marks],
         query.start,
         query.end,
     )
@@ -76,14 +68,14 @@ def _known_values(line: SeriesLine) -> Iterator[float]:
         yield from (value for value in values if value is not None)
 
 
-def _path(at: Sequence[float], values: Sequence[float | None], x: Any, top: float) -> str:
+def _path(at: Sequence[float], values: Sequence[float | None], axes: Axes) -> str:
     parts = []
     is_in_segment = False
     for timestamp, value in zip(at, values, strict=False):
         if value is None:
             is_in_segment = False
             continue
-        point = f"{x(timestamp):.1f} {HEIGHT * (1 - max(0.0, value) / top):.1f}"
+        point = f"{axes.x(timestamp):.1f} {axes.y(value):.1f}"
         # Start with a tiny horizontal line, so that an isolated value shows as a dot.
         parts.append(f"L{point}" if is_in_segment else f"M{point}h0.1")
         is_in_segment = True
@@ -93,7 +85,4 @@ def _path(at: Sequence[float], values: Sequence[float | None], x: Any, top: floa
 def _round_up(value: float, *, binary: bool) -> float:
     if value <= 0:
         return 1.0
-    if binary:
-        return float(2 ** math.ceil(math.log2(value)))
-    power = 10.0 ** math.floor(math.log10(value))
-    return next(step * power for step in (1, 2, 5, 10) if value <= step * power * 1.0001)
+    return float(2 ** math.ceil(math.log2(value))) if binary else round_up(value)

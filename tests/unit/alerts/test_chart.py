@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from brokers.live.charts import Annotation
-from monitoring.alerts.views.chart import HEIGHT, WIDTH, draw
+from brokers.live.charts import HEIGHT, WIDTH, Annotation
+from monitoring.alerts.views.chart import draw
 
 
 def test_no_chart_without_data() -> None:
