@@ -20,12 +20,10 @@ class Gateway:
     ``listeners`` are the open HTTP ports for this node. The server replaces the list when they change.
     """
 
-    def __init__(
-        self, connect: Callable[[], ControlClient], node: str, listeners: Sequence[Listener] = ()
-    ) -> None:
+    def __init__(self, connect: Callable[[], ControlClient], node: str) -> None:
         self._connect = connect
         self.node = node
-        self.listeners = listeners
+        self.listeners: Sequence[Listener] = ()
         self._cache = ClusterCache(lambda: connect().watch_node(node, {"periodic": True}))
 
     def call(self, method: str, /, **params: object) -> Any:

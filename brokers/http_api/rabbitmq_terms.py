@@ -6,6 +6,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 DAYS_PER_UNIT: Final = {"days": 1, "weeks": 7, "months": 30, "years": 365}
+PROTOCOL_ALIASES: Final = {
+    **dict.fromkeys(("amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"), "amqp"),
+    **dict.fromkeys(("amqps", "amqp+tls", "amqp/tls", "amqp+ssl"), "amqp/ssl"),
+    **dict.fromkeys(("http_api", "management", "management_ui", "ui"), "http"),
+    **dict.fromkeys(("cli", "distribution"), "clustering"),
+    "prometheus": "http/prometheus",
+}
+"""The other names that the health checks accept for the protocol of a listener."""
 MEMORY_CATEGORIES: Final = {
     "unfinished": "connection_readers",
     "outgoing": "connection_writers",

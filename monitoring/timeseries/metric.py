@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -126,8 +126,3 @@ BY_CODE: Final[Mapping[int, Metric]] = {metric.code: metric for metric in _METRI
 def metrics_for_kind(kind: str) -> tuple[Metric, ...]:
     """Return the metrics that apply to subjects of ``kind``."""
     return tuple(metric for metric in _METRICS if kind in metric.kinds)
-
-
-def get_metrics(names: Iterable[str]) -> tuple[Metric, ...]:
-    """Return the metrics with these names. Raises ``KeyError`` for an unknown name."""
-    return tuple(METRICS[name] for name in names)

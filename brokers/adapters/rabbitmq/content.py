@@ -27,7 +27,7 @@ from brokers.adapters.definition_items import (
     items_of,
 )
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.content import (
     MAX_POSITION,
     MAX_STATISTICS_AGE_S,
@@ -216,15 +216,7 @@ class RabbitMQContent(Content):
             return Chunk(b"", done=True, at=MAX_POSITION, skip=0, gone=0)
         with stream:
             end = self._ends.setdefault(queue, stream.end)
-            if stream.end < end:
-                # The replica that is being read may lag.
-                raise TemporarilyUnavailable(
-                    _(
-                        "the queue's message history currently ends at position %s, earlier than expected; the "
-                        "stream replica being read may be lagging"
-                    )
-                    % f"{stream.end:,}"
-                )
+            stream.check_reaches(end)
             stream.unconvertible = self._unconvertible.get(queue, 0)
             chunk = _read_chunk(stream, first, end)
             self._unconvertible[queue] = stream.unconvertible

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.errors import ClusterError, NotFound, RequestRejected
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.rabbitmq.stream import Stream, StreamMessage, offset_after
 from brokers.adapters.republishing import Alteration, ClientPublisher, describe_stop, properties_of
@@ -79,15 +79,7 @@ class ActiveReplay:
         self._rejected: list[StreamMessage] = []
         """The messages that a full queue rejected, which are retried."""
         try:
-            if stream.end < options.end:
-                # This replica may lag. That is permanent only if the history was recreated.
-                raise TemporarilyUnavailable(
-                    _(
-                        "the queue's message history currently ends at position %s, earlier than expected; the "
-                        "stream replica being read may be lagging"
-                    )
-                    % f"{stream.end:,}"
-                )
+            stream.check_reaches(options.end)
             self._client = connect()
             self._client.enable_confirms()
         except BaseException:

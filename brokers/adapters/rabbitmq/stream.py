@@ -174,6 +174,18 @@ class Stream:
             if connection is not None:
                 connection.close()
 
+    def check_reaches(self, end: int) -> None:
+        """Raise ``TemporarilyUnavailable`` if the stream ends before ``end``, a position that was seen earlier."""
+        # This replica may lag. That is permanent only if the history was recreated.
+        if self.end < end:
+            raise TemporarilyUnavailable(
+                _(
+                    "the queue's message history currently ends at position %s, earlier than expected; the "
+                    "stream replica being read may be lagging"
+                )
+                % f"{self.end:,}"
+            )
+
     def read(self, first: int, end: int) -> Generator[StreamMessage | Gap]:
         """Yield the messages and the unreadable ranges at the offsets ``first`` to ``end`` - 1, in order.
 

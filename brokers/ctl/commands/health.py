@@ -14,18 +14,11 @@ from brokers.ctl.invocation import Invocation, Row, parse_positive_integer
 from brokers.ctl.listeners import read_certificate_expiry, read_listeners
 from brokers.ctl.output import Message
 from brokers.ctl.registry import commands
-from brokers.http_api.rabbitmq_terms import DAYS_PER_UNIT
+from brokers.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 
 STARTUP_TIMEOUT_S: Final = 300
 CONNECT_TIMEOUT_S: Final = 5.0
 _ALARM_LABELS: Final = {"memory": "Memory", "disk": "Free disk space"}
-_PROTOCOL_ALIASES: Final = {
-    **dict.fromkeys(("amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"), "amqp"),
-    **dict.fromkeys(("amqps", "amqp/tls"), "amqp/ssl"),
-    **dict.fromkeys(("http_api", "management", "management_ui", "ui"), "http"),
-    **dict.fromkeys(("cli", "distribution"), "clustering"),
-    "prometheus": "http/prometheus",
-}
 
 
 def own_row(status: Row) -> Row:
@@ -253,7 +246,7 @@ def check_protocol_listener(cli: Invocation) -> Message:
     """Fail unless the node has a listener for a protocol."""
     name, requested = cli.node.name, cli.arguments[0]
     cli.announce(f"Asking node {name} if there's an active listener for protocol {requested} ...")
-    protocol = _PROTOCOL_ALIASES.get(requested.lower(), requested.lower())
+    protocol = PROTOCOL_ALIASES.get(requested.lower(), requested.lower())
     protocols = sorted({listener.protocol for listener in read_listeners(cli)})
     if protocol not in protocols:
         raise failure(

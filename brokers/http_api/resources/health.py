@@ -15,18 +15,11 @@ from brokers.http_api.listing import filter_by_pattern
 from brokers.http_api.messages import Request, Response
 from brokers.http_api.node_documents import find_node, listeners_of
 from brokers.http_api.queue_documents import declaration, replicated_queues, voters
-from brokers.http_api.rabbitmq_terms import DAYS_PER_UNIT
+from brokers.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 from brokers.http_api.routing import Routes
 
 routes = Routes()
 
-_PROTOCOL_ALIASES: Final = {
-    **dict.fromkeys(("amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1"), "amqp"),
-    **dict.fromkeys(("amqps", "amqp+tls", "amqp/tls", "amqp+ssl"), "amqp/ssl"),
-    **dict.fromkeys(("http_api", "management", "management_ui", "ui"), "http"),
-    **dict.fromkeys(("cli", "distribution"), "clustering"),
-    "prometheus": "http/prometheus",
-}
 _INTEGER: Final = re.compile("-?[0-9]{1,9}")
 _LEADERLESS: Final = "health/checks/quorum-queues-without-elected-leaders"
 
@@ -81,7 +74,7 @@ def check_port(request: Request, port: str) -> Response:
 def check_protocols(request: Request, protocols: str) -> Response:
     """Check that the node has a listener for each of the comma-separated protocols."""
     active = sorted({listener.protocol for listener in _listeners(request)})
-    requested = {_PROTOCOL_ALIASES.get(name, name) for name in protocols.lower().split(",")}
+    requested = {PROTOCOL_ALIASES.get(name, name) for name in protocols.lower().split(",")}
     if missing := sorted(requested.difference(active)):
         return _failed("No active listener", missing=missing, protocols=active)
     return _passed(protocols=active)
