@@ -44,6 +44,9 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Services]:
 
 
 def configured(console: Services, store: Path, **env: str) -> Services:
+    """Return the console with a new, empty backup store."""
+    # A store that lacks the backups of earlier tests would be refused as unmounted.
+    console.shell("from brokers.models import Backup; Backup.objects.all().delete()")
     return Services(console.home, MQ_BACKUPS=str(store), **env)
 
 
@@ -53,10 +56,9 @@ def test_an_unencrypted_backup_does_not_contain_the_database(console: Services, 
     assert {path.name for path in tmp_path.glob("*/*")} == {"manifest.json", "definitions.json.zst"}
     with pytest.raises(AssertionError, match="Set MQ_BACKUP_KEY"):
         plain.manage("console_database", "backup")
-    assert plain.manage("console_database", "keep") == ""
 
 
-@pytest.mark.parametrize("command", [("backup", "create"), ("console_database", "keep")])
+@pytest.mark.parametrize("command", [("backup", "create"), ("console_database", "backup")])
 def test_one_command_recovers_the_console(
     console: Services, tmp_path: Path, command: tuple[str, str]
 ) -> None:

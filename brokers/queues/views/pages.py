@@ -26,7 +26,9 @@ from brokers.live.ranking import QueueFilter, Sort
 from brokers.live.state import Delta, State
 from brokers.live.table import Column, Table, paginate_with
 from brokers.models import Cluster
-from brokers.queues.views.filters import (
+from brokers.topology.views.pages import unbind_query
+from brokers.ui.queue_dialogs import queue_form_value
+from brokers.ui.queue_filters import (
     CHECKBOX_LABELS,
     DELIVERY_LABELS,
     FILTER_PARAMS,
@@ -37,8 +39,6 @@ from brokers.queues.views.filters import (
     parse_queue_filters,
     queue_predicates,
 )
-from brokers.topology.views.pages import unbind_query
-from brokers.ui.queue_dialogs import queue_form_value
 from brokers.utils.authorization import VIEW
 from brokers.utils.naming import queue_name
 
@@ -97,10 +97,10 @@ TABLE: Final = Table[Queue](
 PRESET_VIEWS: Final[tuple[tuple[str | Promise, dict[str, str]], ...]] = (
     (gettext_lazy("All"), {}),
     (gettext_lazy("Backlog"), {"backlog": "1", "sort": "-messages"}),
-    (gettext_lazy("Backlog without consumers"), {"unread": "1", "backlog": "1", "sort": "-messages"}),
+    (gettext_lazy("Backlog without consumers"), {"no_consumers": "1", "backlog": "1", "sort": "-messages"}),
     (
         gettext_lazy("Dead letters"),
-        {"died": "1", "columns": "name.state.ready.trend.dead.consumers.policy", "sort": "-dead"},
+        {"dead_lettered": "1", "columns": "name.state.ready.trend.dead.consumers.policy", "sort": "-dead"},
     ),
     (gettext_lazy("Lagging replicas"), {"behind": "1", "sort": "-lag"}),
     (
