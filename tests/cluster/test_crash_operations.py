@@ -268,7 +268,7 @@ def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
         # Rate-limit both before they start, or they would finish before anything is killed.
         backup_id = stack.start_operation("backups/new/")
         stack.set_rate_limit(backup_id, 600_000)
-        form = {"scope": "all", "prefix": prefix, "typed": "Local cluster"}
+        form = {"scope": "all", "name_prefix": prefix, "typed": "Local cluster"}
         restore = stack.start_operation(f"backups/of/{backup}/restore/", **form)
         stack.set_rate_limit(restore, RATE)
     watched = rng.choice([backup_id, restore])

@@ -137,7 +137,7 @@ class RestoreForm(forms.Form):
     all_definitions = forms.BooleanField(required=False)
     scope = forms.ChoiceField(choices=list(SCOPE_CHOICES.items()))
     queues = forms.TypedMultipleChoiceField(required=False, coerce=int)
-    prefix = forms.CharField(required=False, max_length=100, strip=False)
+    name_prefix = forms.CharField(required=False, max_length=100, strip=False)
     names = forms.CharField(required=False, max_length=100_000)
     since = forms.DateTimeField(required=False, error_messages=INVALID_TIME_ERRORS)
     until = forms.DateTimeField(required=False, error_messages=INVALID_TIME_ERRORS)
@@ -163,7 +163,6 @@ class RestoreView(BackupOperationView):
     fields_template = "backups/_restore_fields.html"
     has_live_preview = True
     submission_inputs = ("scope",)
-    verbatim_inputs = ("prefix",)
     restore_form: RestoreForm | None = None
     """The parsed form, cached for the request."""
 
@@ -187,6 +186,9 @@ class RestoreView(BackupOperationView):
         data = cleaned_data(restore_form)
         selected_queues = [list(restore_form.rows[number].key) for number in data["queues"]]
         return {"all": None, "none": []}.get(data["scope"], selected_queues)
+
+    def clean_prefix(self, form: QueryDict) -> Any:
+        return cleaned_data(self.form(form))["name_prefix"]
 
     def clean_names(self, form: QueryDict) -> Any:
         return cleaned_data(self.form(form))["names"]

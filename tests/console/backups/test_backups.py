@@ -127,7 +127,7 @@ def test_restore_requires_typing_the_cluster_name(
 ) -> None:
     url = f"{BACKUPS_URL}of/{backup.name}/restore/"
     number = backup.queues.get(name="orders").number
-    form_data = {"scope": "some", "queues": [number], "prefix": "old.", "definitions": "on"}
+    form_data = {"scope": "some", "queues": [number], "name_prefix": "old.", "definitions": "on"}
     assert 'value="orders"' not in operator.get(url).content.decode()
     preview = operator.post(url, {**form_data, "dry_run": "1"})
     assert "10 messages" in preview.content.decode()
