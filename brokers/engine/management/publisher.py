@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import count
+from itertools import count, islice
 from typing import TYPE_CHECKING
 
 from brokers.engine.node.queues.targets import Gather
@@ -35,6 +35,11 @@ class ConfirmedPublisher:
         self.in_flight[tag] = (position, size)
         self.in_flight_bytes += size
         self._queues.publish(targets, self._gather, tag, route, header, body)
+
+    def first_unconfirmed(self, default: int) -> int:
+        """Return the lowest position that is in flight or was rejected, or ``default`` if there is none."""
+        oldest = [position for position, _size in islice(self.in_flight.values(), 1)]
+        return min([*oldest, *self.rejected], default=default)
 
     async def wait(self) -> None:
         """Wait for the next confirm or rejection, or until ``changed`` is set."""

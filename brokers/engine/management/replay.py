@@ -198,10 +198,7 @@ class ReplayJob:
 
         Every earlier message is confirmed, filtered out, unroutable or no longer retained.
         """
-        if self._publisher.rejected:
-            return min(self._publisher.rejected)
-        first = next(iter(self._publisher.in_flight.values()), None)
-        return self._read_position if first is None else first[0]
+        return self._publisher.first_unconfirmed(default=self._read_position)
 
     def report(self) -> Row:
         """Return the job's status, and reset its ``UNPOLLED_TIMEOUT_S`` timer."""

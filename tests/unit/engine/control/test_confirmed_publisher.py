@@ -1,0 +1,17 @@
+"""The position from which an interrupted replay resumes."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+from brokers.engine.management.publisher import ConfirmedPublisher
+
+
+def test_a_rejection_does_not_skip_an_earlier_unconfirmed_message() -> None:
+    publisher = ConfirmedPublisher(Mock())
+    for position in (10, 20, 30):
+        publisher.publish(position, (), b"", b"", b"")
+    publisher.on_nacked(2, 2)
+    assert publisher.first_unconfirmed(default=31) == 10
+    publisher.on_acked(1, 1)
+    assert publisher.first_unconfirmed(default=31) == 20
