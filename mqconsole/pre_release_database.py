@@ -1,7 +1,7 @@
 """Convert a backed-up SQLite database from before the migration reset (docs/decisions/0112-migration-reset.md).
 
-Its tables have the same columns as the initial migrations create. Only names differ. The audit log is
-hash-chained, so its events keep their names.
+Apart from ``_COVERAGE_COLUMNS``, its tables have the columns that the initial migrations create, and only names
+differ. The audit log is hash-chained, so its events keep their names.
 """
 
 from __future__ import annotations
@@ -20,10 +20,16 @@ from brokers.utils.encrypted_fields import decrypt, encrypt
 from brokers.utils.migration_history import PRE_RELEASE_MIGRATION
 
 _LAST_MIGRATIONS: Final = {
-    ("brokers", "0113_archive_coverage"),
+    ("brokers", "0112_backup_queue_pause"),
     ("monitoring", "0100_conventional_names"),
     ("people", "0101_broker_users"),
 }
+_COVERAGE_MIGRATION: Final = ("brokers", "0113_archive_coverage")
+_COVERAGE_COLUMNS: Final = """
+ALTER TABLE brokers_archive ADD gaps text NOT NULL DEFAULT '[]';
+ALTER TABLE brokers_archive ADD timeline integer unsigned NOT NULL DEFAULT 1;
+ALTER TABLE brokers_backup ADD damage text NOT NULL DEFAULT '';
+"""
 _STATEMENTS: Final = """
 DELETE FROM django_migrations WHERE app IN ('brokers', 'monitoring', 'people') AND name != '0001_initial';
 UPDATE django_migrations SET app = 'accounts' WHERE app = 'people';
@@ -83,6 +89,8 @@ def convert(path: Path) -> None:
     write_copy(path, converted, (), _rename_in_schema)
     with closing(sqlite3.connect(converted)) as database, database:
         database.create_function("reencrypt", 1, _reencrypt_tokens)
+        if _COVERAGE_MIGRATION not in applied:
+            database.executescript(_COVERAGE_COLUMNS)
         database.executescript(_STATEMENTS)
         _rename_metrics(database)
         for (table, column), names in _NESTED_KEYS.items():
@@ -99,6 +107,10 @@ def convert(path: Path) -> None:
 
 def _rename_in_schema(sql: str) -> str:
     """Rename the tables of the accounts app, and constraints such as ``one_queue_a_number``."""
+    sql = sql.replace(
+        '"one_deletion_a_group" UNIQUE ("archive_id", "group")',
+        '"one_row_a_deletion" UNIQUE ("archive_id", "group", "last_archived")',
+    )
     return re.sub(r"\b(one_\w+?)_a_", r"\1_per_", re.sub(r"\bpeople_", "accounts_", sql))
 
 

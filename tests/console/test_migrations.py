@@ -40,6 +40,16 @@ print(json.dumps({
     "view": SavedView.objects.get().query,
 }))
 """
+UNDO_ARCHIVE_COVERAGE = """
+DELETE FROM django_migrations WHERE name = '0113_archive_coverage';
+ALTER TABLE brokers_archive DROP gaps;
+ALTER TABLE brokers_archive DROP timeline;
+ALTER TABLE brokers_backup DROP damage;
+PRAGMA writable_schema = ON;
+UPDATE sqlite_master SET sql = replace(
+    replace(sql, 'one_row_a_deletion', 'one_deletion_a_group'), '"group", "last_archived")', '"group")'
+);
+"""
 
 
 def run_python(home: Path, code: str) -> subprocess.CompletedProcess[str]:
@@ -130,8 +140,15 @@ def test_converted_tokens_can_be_decrypted(old_database: Path) -> None:
     assert decrypt(tokens, f"{table}.tokens") == '{"refresh_token": "r"}'
 
 
+def test_backup_from_before_archive_coverage_is_converted(old_database: Path, migrated: Path) -> None:
+    with closing(sqlite3.connect(old_database)) as database:
+        database.executescript(UNDO_ARCHIVE_COVERAGE)
+    pre_release_database.convert(old_database)
+    assert read_schema(old_database) == read_schema(migrated)
+
+
 def test_older_backup_is_refused(old_database: Path) -> None:
     with closing(sqlite3.connect(old_database)) as database, database:
-        database.execute("DELETE FROM django_migrations WHERE name = '0113_archive_coverage'")
-    with pytest.raises(BackupError, match=r"lacks migration brokers\.0113_archive_coverage"):
+        database.execute("DELETE FROM django_migrations WHERE name = '0112_backup_queue_pause'")
+    with pytest.raises(BackupError, match=r"lacks migration brokers\.0112_backup_queue_pause"):
         pre_release_database.convert(old_database)
