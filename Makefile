@@ -94,13 +94,13 @@ test: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 
 # "+" makes the output appear immediately despite --output-sync.
 pytest: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
-	+@$(PYTEST) --tier fast $(PARALLEL) --durations=10 $(PYTEST_ARGS)
+	+@$(PYTEST) --tier fast $(PARALLEL) --durations=10 --junitxml=reports/fast.xml $(PYTEST_ARGS)
 
 test-integration test-extended: test-%: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
 	@sh requirements/debian.sh integration
 	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
 	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
-	@$(PYTEST) --tier $* $(PARALLEL) --durations=25 $(PYTEST_ARGS)
+	@$(PYTEST) --tier $* $(PARALLEL) --durations=25 --junitxml=reports/$*.xml $(PYTEST_ARGS)
 
 # The reference release for tests and benchmarks. MQ_RABBITMQ_DIR selects an existing installation instead.
 rabbitmq: $(VENV)/.dev-installed

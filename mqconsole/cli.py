@@ -6,7 +6,9 @@ Django is imported only for the commands that need it, so the supervisor is smal
 from __future__ import annotations
 
 import argparse
+import atexit
 import difflib
+import gc
 import os
 import sys
 import tempfile
@@ -147,6 +149,8 @@ def prepare_environment(command_line: Sequence[str] = ()) -> None:
     system = sys.platform
     if system != "linux":
         _fail(f"this program runs only on Linux, not on {system}. Use a Linux container or virtual machine.")
+    # Otherwise the interpreter collects Django's objects when it exits, which takes a quarter of a short command.
+    atexit.register(gc.freeze)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
     try:
         secret_files.apply()
