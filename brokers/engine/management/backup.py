@@ -108,7 +108,7 @@ class BackupApi(Api):
         rows = []
         for vhost in self._state.application_vhosts():
             for info in vhost.delay_queues.values():
-                leader, _ = self._queues.leaders.get(info.group, (0, 0))
+                leader = self._queues.leader_of(info.group)
                 replicas = [
                     self._directory.node_name(replica) for replica in sorted(info.replicas) if replica in live
                 ]

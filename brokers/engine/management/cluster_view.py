@@ -418,8 +418,8 @@ class ClusterRows:
         if row["leader"] == self._local.me.name:
             replica = self._queues.replicas.get(group)
             return replica is not None and replica.leader is not None
-        known = self._queues.leaders.get(group)
-        return known is None or known[1] <= row["term"]
+        term = self._queues.term_of(group)
+        return not term or term <= row["term"]
 
     def _metadata_row(self, live: set[int]) -> Row:
         status = self._replication.multi.status(METADATA_GROUP)

@@ -219,7 +219,7 @@ class QueueRows:
     def policy_fields(self, info: QueueInfo) -> Row:
         """Return the fields of a queue that depend on policies. Every node knows them, not only the leader."""
         vhost = self._metadata.state.vhosts[info.vhost]
-        policy, operator_policy = self._queues.policies.get(info.group, (None, None))
+        policy, operator_policy = self._queues.policies_of(info.group)
         definition = merge_policies(
             vhost.policies.get(policy or ""), vhost.operator_policies.get(operator_policy or "")
         )

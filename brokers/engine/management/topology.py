@@ -161,7 +161,7 @@ class TopologyApi(Api):
             queues = Counter(
                 entry
                 for info in vhost.queues.values()
-                for entry in enumerate(self._queues.policies.get(info.group, (None, None)))
+                for entry in enumerate(self._queues.policies_of(info.group))
             )
             exchanges = await self._exchanges_by_policy(vhost)
             rows += [

@@ -82,14 +82,12 @@ class Balancer:
 
     def _leaders(self) -> dict[int, int]:
         live = set(self._directory.live_nodes())
-        leaders = self._queues.leaders
         return {
-            info.group: leaders[info.group][0]
+            info.group: leader
             for info in self._metadata.state.queues()
             if info.replicas
             and info.type != DELAY_QUEUE
-            and info.group in leaders
-            and leaders[info.group][0] in live
+            and (leader := self._queues.leader_of(info.group)) in live
         }
 
     def _replicas(self) -> dict[int, tuple[int, ...]]:

@@ -91,8 +91,8 @@ class Draining:
         candidates = live - state.draining - {node}
         led_groups = [
             group
-            for group, (leader, _) in self._queues.leaders.items()
-            if leader == node and (info := state.by_group.get(group)) is not None and info.home is None
+            for group, info in state.by_group.items()
+            if info.home is None and self._queues.leader_of(group) == node
         ]
         stuck = [group for group in led_groups if candidates.isdisjoint(state.by_group[group].replicas)]
         return row_of(

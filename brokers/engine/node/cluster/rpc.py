@@ -355,7 +355,7 @@ class LeaderRouter:
             replica = self._queues.replicas.get(info.group)
             if replica is not None and replica.leader is not None:
                 return await answer(LeaderQueue(info, replica, replica.leader))
-            leader, _ = self._queues.leaders.get(info.group, (0, 0))
+            leader = self._queues.leader_of(info.group)
             if leader in self._peers.links:
                 try:
                     return await self._calls.call_node(leader, method, params)

@@ -89,9 +89,8 @@ class QueueLifecycle:
         vhost = self._metadata.state.vhosts.get(info.vhost)
         policy, operator = effective_policy(vhost, info) if vhost is not None else (None, None)
         names = [applied.name if applied is not None else None for applied in (policy, operator)]
-        self._queues.policies[info.group] = names[0], names[1]
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
-        self._queues.configure(info.group, settings)
+        self._queues.configure(info.group, settings, (names[0], names[1]))
 
     def close_crashed(self) -> None:
         """Cancel the consumers and fail the requests of queues that no replica can serve."""

@@ -8,7 +8,7 @@ itself to every node with a ``Hello`` message.
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
@@ -36,6 +36,7 @@ from brokers.engine.core.session.link import PublishBacklog, QueueLink
 from brokers.engine.core.session.recorder import encode_consumer_identity
 from brokers.engine.node.cluster.peers import DELIVERY, SESSION, Peers
 from brokers.engine.node.queues.fences import Fences, Guard, contain
+from brokers.engine.node.queues.record import PolicyNames, QueueRecord
 from brokers.engine.node.queues.replicas import (
     ENTRY_POOL_BYTES,
     RELOCATE_ABOVE_BYTES,
@@ -104,14 +105,8 @@ class Queues:
         self.replicas: dict[int, QueueReplica] = {}
         self.exchange_taps = ExchangeTaps()
         self.links: dict[int, QueueLink] = {}
-        self.leaders: dict[int, tuple[int, int]] = {}
-        """The node and term of the latest leader that announced itself, by Raft group ID."""
-        self._unannounced: set[int] = set()
-        """Transient queues whose leader is known from the metadata, but has not announced itself yet."""
-        self._deferred_hellos: set[int] = set()
-        """New exclusive queues on this node that have not been announced to the peers yet."""
-        self._awaiting_metadata: set[int] = set()
-        """Queues whose leader waits for current settings, or for current bindings to route its dead letters."""
+        self._records: defaultdict[int, QueueRecord] = defaultdict(QueueRecord)
+        """By Raft group ID. Read it with ``get`` if the queue may be deleted, so that no record is left behind."""
         self.on_hello: dict[int, Callable[[int, int], object]] = {}
         """Callbacks that wait for the (node, term) of a group's next leader."""
         self._me = self._local.me.id
@@ -136,40 +131,47 @@ class Queues:
 
         Taking a snapshot removes the group.
         """
-        self._settings: dict[int, QueueSettings] = {}
-        self._outdated: set[int] = set()
-        """Queues whose ``_settings`` do not reflect an applied policy change yet."""
-        self.policies: dict[int, tuple[str | None, str | None]] = {}
-        """The names of the effective policy and operator policy of each queue."""
         self._timers: list[tuple[int, int]] = []
         """A heap of (due time in ``clock`` milliseconds, group)."""
         self._suspicion_count = 0
         """The value of ``Multi.suspicion_count`` in this event loop iteration."""
         self._slice_deadline = 0.0
         """The end of the time slice of the leader that is running (``monotonic``)."""
-        self._next_due: dict[int, int] = {}
-        """The earliest time in the heap for each group."""
         self._inbox: deque[tuple[int, m.Message]] = deque()
         self._loopback = Loopback()
         """Large publish batches for local leaders, and the messages that must follow them."""
         self._is_loopback_busy = False
+        # The rest are work lists, so that no turn or tick has to scan all queues.
         self._dirty_links: deque[QueueLink] = deque()
         self._links_with_delayed_acks: list[QueueLink] = []
         self._holding_links: deque[QueueLink] = deque()
         self._dirty_replicas: deque[QueueReplica] = deque()
-        self._last_leader: dict[int, tuple[int, float]] = {}
-        """The last known leader of each group and the loop time, for measuring failovers."""
-        self._election_started: dict[int, tuple[int, float]] = {}
+        self._deferred_hellos: set[int] = set()
+        """New exclusive queues on this node that have not been announced to the peers yet."""
+        self._awaiting_metadata: set[int] = set()
+        """Queues whose leader waits for current settings, or for current bindings to route its dead letters."""
         self._suspended: set[int] = set()
         """Groups whose leader was stopped, but which this node may still lead, as after a failed leadership
         transfer.
         """
-        self._awaiting_start: set[int] = set()
-        """Groups that this node will lead as soon as their settings are current."""
         self._awaiting_resume: set[int] = set()
         """Groups whose local leader waits for nodes to report the unacked messages of their consumers."""
         self._throttled_by_peer: dict[int, set[int]] = {}
         """The local groups that have more to deliver, by backlogged peer."""
+
+    def leader_of(self, group: int) -> int:
+        """Return the node of the queue's latest leader that announced itself, or 0. It may be unreachable."""
+        record = self._records.get(group)
+        return 0 if record is None else record.leader
+
+    def term_of(self, group: int) -> int:
+        """Return the term of the queue's latest leader that announced itself, or 0."""
+        record = self._records.get(group)
+        return 0 if record is None else record.term
+
+    def policies_of(self, group: int) -> PolicyNames:
+        record = self._records.get(group)
+        return (None, None) if record is None else record.policies
 
     # -- links ----------------------------------------------------------------------------------------
 
@@ -190,11 +192,11 @@ class Queues:
                 schedule_acks=self._links_with_delayed_acks.append,
             )
             self.links[info.group] = link
-            if (settings := self._settings.get(info.group)) is not None:
+            if (settings := self.settings(info.group)) is not None:
                 link.configure(settings)
-            leader = self.leaders.get(info.group)
-            if leader is not None and (leader[0] == self._me or leader[0] in self._peers.links):
-                link.leader, link.term = leader
+            leader = self.leader_of(info.group)
+            if leader == self._me or leader in self._peers.links:
+                link.leader, link.term = leader, self.term_of(info.group)
         return link
 
     def publish(
@@ -293,19 +295,20 @@ class Queues:
                 self.schedule_leader(replica, needs_pump=not is_plain_publish)
             return
         if isinstance(message, m.Hello):
-            if message.term < self.leaders.get(group, (0, 0))[1]:
+            announced = self._records[group]
+            if message.term < announced.term:
                 return  # The sender does not know yet that it was deposed.
             # Drop the frames queued for the previous leader. The link resends them to the new one.
-            if group in self.leaders:
-                self._peers.drop(self.leaders[group][0], SESSION, group)
-            self.leaders[group] = (node, message.term)
+            if announced.leader:
+                self._peers.drop(announced.leader, SESSION, group)
+            announced.leader, announced.term = node, message.term
             self.fences.on_leader_hello(node, group)
             self.changed_groups.add(group)
             self._replication.multi.deprioritize(group)
             if group in self.on_hello:
                 self.on_hello[group](node, message.term)
-            self._unannounced.discard(group)
-        elif group in self._unannounced or self.leaders.get(group, (0, 0))[0] != node:
+            announced.is_unannounced = False
+        elif (record := self._records.get(group)) is None or record.is_unannounced or record.leader != node:
             # Until it announces itself, a leader may still be answering this node's previous process.
             return
         link = self.links.get(group)
@@ -332,7 +335,7 @@ class Queues:
 
     def _track_message_groups(self, replica: QueueReplica) -> None:
         """Make a replica index its messages by the queue's group header. Followers do too, for a fast failover."""
-        settings = self._settings.get(replica.group)
+        settings = self.settings(replica.group)
         replica.state.group_by(None if settings is None else settings.group_header)
         if replica.state.groups is not None:
             self.schedule_leader(replica)
@@ -371,9 +374,10 @@ class Queues:
         """Register a new queue. The leader of a transient queue is known at once: it is the node that stores it."""
         self.changed_groups.add(info.group)
         if info.home is not None and info.home != self._me:
-            if info.group not in self.leaders:
-                self._unannounced.add(info.group)
-            self.leaders[info.group] = (info.home, 1)
+            record = self._records[info.group]
+            if not record.leader:
+                record.is_unannounced = True
+            record.leader, record.term = info.home, 1
 
     def schedule_group(self, group: int) -> None:
         """Run the leader of the queue ``group`` in the next event loop iteration, if it is on this node."""
@@ -383,12 +387,12 @@ class Queues:
 
     def invalidate_settings(self, group: int) -> None:
         """Mark a queue's settings as outdated until the next ``configure``."""
-        self._outdated.add(group)
+        self._records[group].is_outdated = True
 
-    def configure(self, group: int, settings: QueueSettings) -> None:
+    def configure(self, group: int, settings: QueueSettings, policies: PolicyNames) -> None:
         """Apply the settings that this node's metadata gives a queue."""
-        self._settings[group] = settings
-        self._outdated.discard(group)
+        record = self._records[group]
+        record.settings, record.policies, record.is_outdated = settings, policies, False
         link = self.links.get(group)
         if link is not None:
             link.configure(settings)
@@ -402,7 +406,8 @@ class Queues:
 
     def settings(self, group: int) -> QueueSettings | None:
         """Return a queue's last known settings, or None. Only report them: they may be outdated."""
-        return self._settings.get(group)
+        record = self._records.get(group)
+        return None if record is None else record.settings
 
     def current_settings(self, group: int) -> QueueSettings | None:
         """Return a queue's settings if they reflect every acknowledged metadata change, or else None.
@@ -410,11 +415,12 @@ class Queues:
         While this returns None, the queue's leader is not started, receives nothing and does not run, and no
         history or replica of the queue is removed. See docs/decisions/0107-current-settings.md.
         """
-        return None if self.has_outdated_settings(group) else self._settings.get(group)
+        return None if self.has_outdated_settings(group) else self.settings(group)
 
     def has_outdated_settings(self, group: int) -> bool:
         """Return whether an acknowledged metadata change may be missing from a queue's settings."""
-        return group in self._outdated or not self._lease.is_current()
+        record = self._records.get(group)
+        return (record is not None and record.is_outdated) or not self._lease.is_current()
 
     def close(self, group: int, reason: Reason) -> None:
         """Close a queue that this node leads, so that it accepts nothing more and is deleted."""
@@ -427,7 +433,8 @@ class Queues:
         """Remove this node's replica of a queue. Local clients continue to use the other replicas."""
         self._mark_changed(group)
         self.fences.lift(group)
-        self._awaiting_start.discard(group)
+        if (record := self._records.get(group)) is not None:
+            record.is_awaiting_start = False
         replica = self.replicas.pop(group, None)
         if replica is not None:
             replica.retire()
@@ -436,15 +443,8 @@ class Queues:
         """Remove a deleted queue. Return its local consumers, which must be canceled."""
         group = info.group
         self.drop_replica(group)
-        self._settings.pop(group, None)
-        self.policies.pop(group, None)
-        self._next_due.pop(group, None)
-        self.leaders.pop(group, None)
-        self._unannounced.discard(group)
-        self._last_leader.pop(group, None)
-        self._election_started.pop(group, None)
+        self._records.pop(group, None)
         self._suspended.discard(group)
-        self._outdated.discard(group)
         link = self.links.pop(group, None)
         # A message for a queue that ended with its consumers counts as delivered, unless the queue's node was lost.
         lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
@@ -479,11 +479,10 @@ class Queues:
         if replica.group in self.fences.local:
             return
         settings = self.current_settings(replica.group)
+        self._records[replica.group].is_awaiting_start = settings is None
         if settings is None:
-            self._awaiting_start.add(replica.group)
             self._awaiting_metadata.add(replica.group)
             return
-        self._awaiting_start.discard(replica.group)
         peers = () if replica.group in self._deferred_hellos else self._peers.links
         leader = replica.lead(term, [self._me, *peers], settings)
         leader.exchange_deduplication = partial(self._deduplication_rules, replica.group)
@@ -530,7 +529,8 @@ class Queues:
             replica.term, replica.suspicion_count = change.term, self._replication.suspicion_count()
             return
         self._suspended.discard(change.group)
-        self._awaiting_start.discard(change.group)
+        record = self._records[change.group]
+        record.is_awaiting_start = False
         self._mark_changed(change.group)
         if replica.leader is not None:
             replica.retire()
@@ -538,14 +538,13 @@ class Queues:
             if link is not None:
                 link.leader_lost(self._me)
         if change.leader:
-            self._last_leader[change.group] = (change.leader, now)
-            self._election_started.pop(change.group, None)
+            record.has_followed_leader, record.election_started_at = True, None
             return
         link = self.links.get(change.group)
         if link is not None and link.in_use:
             self._replication.multi.prioritize(change.group)
-        if change.group in self._last_leader and change.group not in self._election_started:
-            self._election_started[change.group] = (self._last_leader[change.group][0], now)
+        if record.has_followed_leader and record.election_started_at is None:
+            record.election_started_at = now
 
     def on_entries(
         self, group: int, entries: list[Entry], now: float, last_contact: Callable[[int], float]
@@ -579,13 +578,13 @@ class Queues:
     def _record_failover(
         self, replica: QueueReplica, now: float, last_contact: Callable[[int], float]
     ) -> None:
-        previous = self.leaders.get(replica.group)
-        if previous is None or previous[0] == self._me:
+        record = self._records[replica.group]
+        node = record.leader
+        if node in (0, self._me):
             return
-        node = previous[0]
         since, reason = last_contact(node), "crash"
         if node in self._peers.links:
-            _, since = self._election_started.get(replica.group, (node, now))
+            since = now if record.election_started_at is None else record.election_started_at
             reason = "transfer"
         replica.failover = LeaderChange(
             self.clock() / 1000,
@@ -723,8 +722,13 @@ class Queues:
     def _run_leader(self, replica: QueueReplica, now: int) -> None:
         leader = replica.leader
         if leader is None:
-            if replica.group in self._awaiting_start and self.replicas.get(replica.group) is replica:
-                self._awaiting_start.remove(replica.group)
+            record = self._records.get(replica.group)
+            if (
+                record is not None
+                and record.is_awaiting_start
+                and self.replicas.get(replica.group) is replica
+            ):
+                record.is_awaiting_start = False
                 self._suspended.add(replica.group)
                 self._resume(replica)
             return
@@ -750,8 +754,8 @@ class Queues:
         if leader.delete_reason:
             reason, leader.delete_reason = leader.delete_reason, ""
             self._on_closed(replica.group, Reason(reason))
-        if (due := leader.due) < self._next_due.get(replica.group, NEVER):
-            self._next_due[replica.group] = due
+        if (due := leader.due) < NEVER and due < (record := self._records[replica.group]).next_due:
+            record.next_due = due
             heappush(self._timers, (due, replica.group))
         if has_more:
             self.schedule_leader(replica)
@@ -841,8 +845,8 @@ class Queues:
         now = self.clock()
         while timers and timers[0][0] <= now:
             due, group = heappop(timers)
-            if self._next_due.get(group) == due:
-                del self._next_due[group]
+            if (record := self._records.get(group)) is not None and record.next_due == due:
+                record.next_due = NEVER
                 self.schedule_group(group)
 
     def resume_suspended(self) -> None:

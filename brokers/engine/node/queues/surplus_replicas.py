@@ -63,7 +63,7 @@ class SurplusReplicas(Api):
             if self._is_deleted(group):
                 self._drop(group)
             elif self._was_moved(group):
-                leader, _ = self._queues.leaders.get(group, (0, 0))
+                leader = self._queues.leader_of(group)
                 by_leader.setdefault(leader, []).append(group)
         for leader, groups in by_leader.items():
             if leader in self._peers.links:

@@ -238,9 +238,9 @@ def test_policies_and_deletions_of_an_overrun_turn_take_effect_later(
         queues = broker.node.queues
         overrun(monkeypatch)
         await broker.call("set_policy", name="p", pattern="^q", definition={"max-length": 1})
-        await until(lambda: list(queues.policies.values()) == [("p", None)] * 5)
+        await until(lambda: list(map(queues.policies_of, queues.replicas)) == [("p", None)] * 5)
         client.socket.connection_lost(None)
-        await until(lambda: not queues.replicas and not queues.policies)
+        await until(lambda: not queues.replicas and not queues._records)
 
     run(scenario)
 

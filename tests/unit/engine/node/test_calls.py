@@ -109,7 +109,8 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
         sent: list[dict[str, Any]] = []
         node_calls = make_calls(1, sent)
         peers: Any = node_calls._peers
-        queues = SimpleNamespace(replicas={}, leaders={7: (2, 1)})
+        leaders = {7: 2}
+        queues = SimpleNamespace(replicas={}, leader_of=leaders.get)
         router = assemble(
             rpc.LeaderRouter,
             metadata=Metadata(),
@@ -122,7 +123,7 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
         await asyncio.sleep(0)
         peers.links = {3: None}
         node_calls.peer_down(2)
-        queues.leaders[7] = (3, 2)
+        leaders[7] = 3
         while len(sent) < 2 and not pending_call.done():
             await asyncio.sleep(0)
         if is_retried:

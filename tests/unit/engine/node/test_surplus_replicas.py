@@ -52,7 +52,8 @@ def surplus_with(
         replication=SimpleNamespace(multi=multi),
         metadata=SimpleNamespace(state=state),
         queues=SimpleNamespace(
-            leaders=dict.fromkeys(by_group, (LEADER, 1)), has_outdated_settings=lambda group: False
+            leader_of=lambda group: LEADER if group in by_group else 0,
+            has_outdated_settings=lambda group: False,
         ),
         peers=SimpleNamespace(links={LEADER: None, OTHER: None}),
         directory=SimpleNamespace(queue_name=str),
