@@ -21,9 +21,8 @@ from brokers.engine.management.nodes import NodesApi
 from brokers.engine.node.cluster.draining import Draining
 from brokers.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_KEY, Machines
 from brokers.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
-from brokers.engine.node.cluster.peers import JSON, Peers
+from brokers.engine.node.cluster.peers import JSON
 from brokers.engine.node.cluster.rpc import (
-    Calls,
     LeaderApi,
     LeaderQueue,
     LeaderRouter,
@@ -35,14 +34,8 @@ from brokers.engine.node.queues.scrub import Scrub, digest
 from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.listeners.amqp import ListenerConfig
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.listeners.client_activity import ClientActivity
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
@@ -56,17 +49,10 @@ class NodeApi(LeaderApi):
 
     def __init__(
         self,
-        metadata: Metadata,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
         router: LeaderRouter,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        calls: Calls,
-        queues: Queues,
         machines: Machines,
-        listener_config: ListenerConfig,
         draining: Draining,
         view: ClusterRows,
         nodes: NodesApi,
@@ -76,19 +62,19 @@ class NodeApi(LeaderApi):
         activity: ClientActivity,
         traffic: TrafficApi,
     ) -> None:
-        super().__init__(metadata, router)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._calls = calls
-        self._queues = queues
+        super().__init__(cluster.metadata, router)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._calls = cluster.calls
+        self._queues = messaging.queues
         self._machines = machines
-        self._listener_config = listener_config
+        self._listener_config = messaging.listener_config
         self._draining = draining
         self.view = view
-        self.call = RecordedCalls(metadata, calls, activity).call
+        self.call = RecordedCalls(cluster.metadata, cluster.calls, activity).call
         self.watch = view.watch
         self._nodes = nodes
         self._scrub = scrub

@@ -22,13 +22,9 @@ from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.queues.replicas import QueueReplica
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
     from brokers.engine.node.cluster.snapshots import Snapshots
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 RETAIN_UNREAD_S = 600.0
 """How long unread entries are retained after the archiver's last call."""
@@ -39,21 +35,12 @@ MAX_STATE_BYTES = 40 << 20
 class ArchiveApi(Api):
     """The control API methods through which the log archiver reads Raft logs and base snapshots."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        queues: Queues,
-        snapshots: Snapshots,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
+    def __init__(self, cluster: ClusterLayer, queues: Queues, snapshots: Snapshots) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
         self._queues = queues
         self._snapshots = snapshots
 

@@ -32,18 +32,12 @@ from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.management.definitions import export, export_complete
 from brokers.engine.management.definitions_import import import_definitions
 from brokers.engine.management.traffic_control import add_pauses
-from brokers.engine.node.cluster.rpc import Api, Calls, find_queue, queue_from_params
+from brokers.engine.node.cluster.rpc import Api, find_queue, queue_from_params
 from brokers.engine.node.queues.replicas import QueueReplica
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.management.cluster_view import ClusterRows
-    from brokers.engine.node.alarms import Alarms
-    from brokers.engine.node.clocks import SteadyClock
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 
 MAX_CHUNK_BYTES = 8 << 20
@@ -67,26 +61,15 @@ BLOCK_LENGTH_FACTOR = 1 << 32
 class BackupApi(Api):
     """Exports and imports definitions and messages."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        clock: SteadyClock,
-        directory: Directory,
-        calls: Calls,
-        queues: Queues,
-        alarms: Alarms,
-        view: ClusterRows,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._clock = clock
-        self._directory = directory
-        self._calls = calls
-        self._queues = queues
-        self._alarms = alarms
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, view: ClusterRows) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._clock = cluster.clock
+        self._directory = cluster.directory
+        self._calls = cluster.calls
+        self._queues = messaging.queues
+        self._alarms = messaging.alarms
         self._view = view
 
     async def do_definitions(self, params: Params) -> object:

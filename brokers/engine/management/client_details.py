@@ -16,17 +16,15 @@ from brokers.engine.core.amqp.connection import ConnectionState
 from brokers.engine.core.messages.table_values import arguments_to_json
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.management.clients import ClientRows, Meter, channel_row, connection_row
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.channel import Channel
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.listeners.amqp import AmqpSocket, ClientSockets
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
+    from brokers.engine.node.listeners.amqp import AmqpSocket
     from brokers.engine.node.listeners.consumer_timeouts import AckTimeouts
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
 
 BATCH_SIZE = 250
 """A node's batch ends with the connection that brings it to this many rows."""
@@ -38,19 +36,16 @@ class ClientDetailsApi(Api):
 
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        calls: Calls,
-        queues: Queues,
-        sockets: ClientSockets,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
         ack_timeouts: AckTimeouts,
         client_rows: ClientRows,
     ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._calls = calls
-        self._queues = queues
-        self._sockets = sockets
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._calls = cluster.calls
+        self._queues = messaging.queues
+        self._sockets = messaging.sockets
         self._ack_timeouts = ack_timeouts
         self._client_rows = client_rows
 

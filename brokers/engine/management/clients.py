@@ -23,18 +23,13 @@ from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.core.queue.consumers import ConsumerKey
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.listeners.counters import Rates
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.core.routing.traffic import PublishTraffic
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.listeners.amqp import AmqpSocket, ClientSockets
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
+    from brokers.engine.node.listeners.amqp import AmqpSocket
 
 
 ActiveConsumers = dict[int, ConsumerKey]
@@ -97,21 +92,13 @@ class Meter:
 class ClientRows:
     """Builds the connection, channel and consumer rows of this node."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        queues: Queues,
-        sockets: ClientSockets,
-        traffic: PublishTraffic,
-    ) -> None:
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, traffic: PublishTraffic) -> None:
         self._traffic = traffic
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._queues = queues
-        self._sockets = sockets
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._queues = messaging.queues
+        self._sockets = messaging.sockets
         self._meters: WeakKeyDictionary[Connection, Meter] = WeakKeyDictionary()
         self._last_request_at = 0.0
 
@@ -344,22 +331,13 @@ MAX_PAGE_OFFSET = 1_000_000
 class ClientsApi(Api):
     """Client listings. The called node collects rows from all nodes and merges them into one page."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        peers: Peers,
-        calls: Calls,
-        queues: Queues,
-        broker: NodeBroker,
-        client_rows: ClientRows,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._peers = peers
-        self._calls = calls
-        self._queues = queues
-        self._broker = broker
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, client_rows: ClientRows) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._peers = cluster.peers
+        self._calls = cluster.calls
+        self._queues = messaging.queues
+        self._broker = messaging.broker
         self._rows = client_rows
 
     async def do_list_connections(self, params: Params) -> object:

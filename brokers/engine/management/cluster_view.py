@@ -23,18 +23,10 @@ from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.management.node_stats import Statistics
 from brokers.engine.management.peer_reports import Reports
 from brokers.engine.management.queue_stats import QueueRows, leaderless_row
-from brokers.engine.node.cluster.peers import Peers
 from brokers.engine.node.listeners.addresses import client_address
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.alarms import Alarms
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 
 class TimeBudget:
@@ -89,28 +81,17 @@ class ClusterRows:
     """The latest statistics of all nodes and queues, each with the version at which it last changed."""
 
     def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        queues: Queues,
-        alarms: Alarms,
-        broker: NodeBroker,
-        statistics: Statistics,
-        queue_rows: QueueRows,
+        self, cluster: ClusterLayer, messaging: MessagingLayer, statistics: Statistics, queue_rows: QueueRows
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._queues = queues
-        self._alarms = alarms
-        self._broker = broker
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._queues = messaging.queues
+        self._alarms = messaging.alarms
+        self._broker = messaging.broker
         self._statistics = statistics
         self._queue_rows = queue_rows
         self._reports = Reports(self._peers, self._queue_rows)

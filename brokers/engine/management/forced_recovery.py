@@ -25,13 +25,9 @@ from brokers.engine.node.cluster.rpc import Api, Committer
 from brokers.engine.storage.errors import DamagedRecord
 
 if TYPE_CHECKING:
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replica_store import ReplicaStore
-    from brokers.engine.node.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
@@ -96,23 +92,14 @@ class ForcedRecoveryApi(Api):
     """Control API methods that inspect the surviving replicas and force them to resume."""
 
     def __init__(
-        self,
-        metadata: Metadata,
-        committer: Committer,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        queues: Queues,
-        replica_store: ReplicaStore,
+        self, cluster: ClusterLayer, committer: Committer, queues: Queues, replica_store: ReplicaStore
     ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
         self._queues = queues
         self._replica_store = replica_store
         self._commit = committer.commit

@@ -15,7 +15,7 @@ from brokers.engine.core.catch_up import CatchUp
 from brokers.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.node.alarms import Alarms, resident_bytes
+from brokers.engine.node.alarms import resident_bytes
 from brokers.engine.node.cluster.admissions import replaced_nodes
 from brokers.engine.node.cluster.draining import Draining
 from brokers.engine.node.listeners.addresses import client_address
@@ -23,19 +23,10 @@ from brokers.engine.node.queues.replicas import TransientReplica
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.placement import SlowDiskDetector
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.clocks import SteadyClock
-    from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.cluster.isolation import Isolation
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
     from brokers.engine.node.disk_scan import DiskScan
-    from brokers.engine.node.listeners.amqp import ClientSockets, ListenerConfig
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.queues.repairs import Repairs
-    from brokers.engine.node.scheduler import Scheduler
 
 FILE_COUNT_INTERVAL_S = 10.0
 """Interval between counts of the open files, which are slow with many clients."""
@@ -44,31 +35,18 @@ FILE_COUNT_INTERVAL_S = 10.0
 class UsageMeter:
     """Measures the resource usage of this process, and keeps the samples needed for CPU usage."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        queues: Queues,
-        alarms: Alarms,
-        broker: NodeBroker,
-        sockets: ClientSockets,
-        listener_config: ListenerConfig,
-    ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._queues = queues
-        self._alarms = alarms
-        self._broker = broker
-        self._sockets = sockets
-        self._listener_config = listener_config
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._queues = messaging.queues
+        self._alarms = messaging.alarms
+        self._broker = messaging.broker
+        self._sockets = messaging.sockets
+        self._listener_config = messaging.listener_config
         self._files = 0
         self._files_counted_at = -FILE_COUNT_INTERVAL_S
         self._cpu = 0.0
@@ -145,39 +123,29 @@ class Statistics:
 
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        clock: SteadyClock,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        queues: Queues,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
         isolation: Isolation,
-        alarms: Alarms,
         disks: SlowDiskDetector,
-        broker: NodeBroker,
-        sockets: ClientSockets,
-        listener_config: ListenerConfig,
         draining: Draining,
         usage: UsageMeter,
         repairs: Repairs,
         disk_scan: DiskScan,
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._clock = clock
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._queues = queues
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._clock = cluster.clock
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._queues = messaging.queues
         self._isolation = isolation
-        self._alarms = alarms
+        self._alarms = messaging.alarms
         self._disks = disks
-        self._broker = broker
-        self._sockets = sockets
-        self._listener_config = listener_config
+        self._broker = messaging.broker
+        self._sockets = messaging.sockets
+        self._listener_config = messaging.listener_config
         self._draining = draining
         self._catch_up = CatchUp()
         self.usage = usage

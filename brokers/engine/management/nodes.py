@@ -19,16 +19,11 @@ from brokers.engine.management.forced_recovery import has_majority, most_complet
 from brokers.engine.management.node_stats import UsageMeter
 from brokers.engine.node.cluster.balancer import Balancer
 from brokers.engine.node.cluster.draining import Draining
-from brokers.engine.node.cluster.rpc import Api, Calls, Committer, queue_from_params
+from brokers.engine.node.cluster.rpc import Api, Committer, queue_from_params
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.cluster.machines import Machines
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer
 
 MAX_MOVES = 1000
 """Maximum number of leadership transfers in one response."""
@@ -42,27 +37,21 @@ class NodesApi(Api):
 
     def __init__(
         self,
-        metadata: Metadata,
+        cluster: ClusterLayer,
         committer: Committer,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        calls: Calls,
         machines: Machines,
         draining: Draining,
         balancer: Balancer,
         usage: UsageMeter,
         connections: Callable[[int], int],
     ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._calls = calls
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._calls = cluster.calls
         self._machines = machines
         self._draining = draining
         self._commit = committer.commit

@@ -14,18 +14,15 @@ from brokers.engine.control.overview_rows import Listener, NodeDetails, Traffic
 from brokers.engine.control.params import Params
 from brokers.engine.control.rows import Row, row_of
 from brokers.engine.management.clients import FIRST_SAMPLE_INTERVAL_S, MIN_SAMPLE_INTERVAL_S
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.listeners.counters import Rates
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
-    from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.management.cluster_view import ClusterRows
-    from brokers.engine.node.listeners.amqp import AmqpListener, ListenerConfig
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
+    from brokers.engine.node.listeners.amqp import AmqpListener
 
 SAMPLE_MAX_AGE_S = 90.0
 """Rates cover the time since the previous request, up to this limit. Most monitoring tools poll more often."""
@@ -56,23 +53,15 @@ class OverviewApi(Api):
     """Read-only methods. Their statistics are computed on request, and cost nothing otherwise."""
 
     def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        calls: Calls,
-        broker: NodeBroker,
-        listener: AmqpListener,
-        listener_config: ListenerConfig,
-        view: ClusterRows,
+        self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener, view: ClusterRows
     ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._calls = calls
-        self._broker = broker
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._calls = cluster.calls
+        self._broker = messaging.broker
         self._listener = listener
-        self._listener_config = listener_config
+        self._listener_config = messaging.listener_config
         self._view = view
         self._rates: dict[str | None, _CounterRates] = {}
         """By virtual host. The key None holds the churn rates."""

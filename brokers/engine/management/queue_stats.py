@@ -38,13 +38,7 @@ from brokers.engine.node.queues.fences import Guard
 from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 MAX_LOG_SAMPLES = 256
 AGE_RESOLUTIONS = ((1.0, 0.1), (5.0, 1.0), (60.0, 5.0), (600.0, 60.0), (3600.0, 300.0), (86_400.0, 600.0))
@@ -151,23 +145,14 @@ class _QueueStats:
 class QueueRows:
     """Builds and caches the statistics of the queues that this node leads."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        queues: Queues,
-        broker: NodeBroker,
-    ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
-        self._queues = queues
-        self._broker = broker
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._queues = messaging.queues
+        self._broker = messaging.broker
         self._stats: dict[int, _QueueStats] = {}
         self._refresh_at: dict[int, float] = {}
         """The time at which each row changes without any event: a rate expires, a replica catches up, or

@@ -58,8 +58,7 @@ from brokers.engine.node.queues.replicas import QueueReplica
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.node.alarms import Alarms
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.peers import Peers
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.local_node import LocalNode
     from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.scheduler import Scheduler
@@ -365,26 +364,15 @@ CANCEL_TIMEOUT_S = 4.0
 class ReplayApi(LeaderApi):
     """Replay methods. A job starts on the queue's leader, and stays on that node if the leader changes."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        router: LeaderRouter,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        calls: Calls,
-        queues: Queues,
-        alarms: Alarms,
-    ) -> None:
-        super().__init__(metadata, router)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._calls = calls
-        self._queues = queues
-        self._alarms = alarms
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, router: LeaderRouter) -> None:
+        super().__init__(cluster.metadata, router)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._calls = cluster.calls
+        self._queues = messaging.queues
+        self._alarms = messaging.alarms
         self._jobs: dict[str, ReplayJob] = {}
 
     # -- methods --------------------------------------------------------------------------------------

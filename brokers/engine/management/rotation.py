@@ -32,13 +32,11 @@ from brokers.engine.node.cluster.rpc import Api, Committer
 
 if TYPE_CHECKING:
     from brokers.engine.control.server import ControlServer
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.management.attachments import AttachmentsApi
     from brokers.engine.node.cluster.machines import Machines
-    from brokers.engine.node.cluster.peers import Peers
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import Credentials, LocalNode
+    from brokers.engine.node.local_node import Credentials
 
 CATCH_UP_TIMEOUT_S: Final = 10.0
 RECONNECT_TIMEOUT_S: Final = 5.0
@@ -58,22 +56,19 @@ class RotationApi(Api):
 
     def __init__(
         self,
-        metadata: Metadata,
+        cluster: ClusterLayer,
         committer: Committer,
-        local: LocalNode,
         credentials: Credentials,
-        peers: Peers,
-        lease: TopologyLease,
         machines: Machines,
         broker: NodeBroker,
         control: ControlServer,
         attachments: AttachmentsApi,
     ) -> None:
-        super().__init__(metadata)
-        self._local = local
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
         self._credentials = credentials
-        self._peers = peers
-        self._lease = lease
+        self._peers = cluster.peers
+        self._lease = cluster.lease
         self._machines = machines
         self._broker = broker
         self._commit = committer.commit

@@ -23,16 +23,12 @@ from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.group import REBUILD_TERM_GAP
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.engine.core.raft.types import Membership
-from brokers.engine.node.cluster.rpc import Api, Calls, queue_from_params
+from brokers.engine.node.cluster.rpc import Api, queue_from_params
 from brokers.engine.node.queues.repairs import MAX_REPORTED_RECORDS, Repairs, describe_lost_record
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 CALL_TIMEOUT_S = 3600.0
 """Time for a node to read or copy a whole queue. A node that hangs loses its link much earlier."""
@@ -47,23 +43,13 @@ _log = logging.getLogger(__name__)
 class SalvageApi(Api):
     """The control API methods that plan and perform a salvage."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        calls: Calls,
-        queues: Queues,
-        repairs: Repairs,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
-        self._calls = calls
+    def __init__(self, cluster: ClusterLayer, queues: Queues, repairs: Repairs) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._calls = cluster.calls
         self._queues = queues
         self._repairs = repairs
         self._tasks: dict[int, asyncio.Task[dict[str, Any]]] = {}

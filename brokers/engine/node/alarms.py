@@ -13,17 +13,14 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from brokers.engine.node.cluster.peers import REPLY, Peers
+from brokers.engine.node.cluster.peers import REPLY
 from brokers.engine.node.resource_limits import ResourceLimits
+from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.limits import InputMemory, PublishGate
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 DISK_FREE_LIMIT_SEGMENTS = 4
 """Publishing is blocked when the free space is below this many log segments per node on the machine (RabbitMQ's
@@ -73,12 +70,7 @@ class Alarms:
 
     def __init__(
         self,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        lease: TopologyLease,
+        cluster: ClusterLayer,
         queues: Queues,
         flow: PublishGate,
         input_memory: InputMemory,
@@ -86,12 +78,12 @@ class Alarms:
         max_message_size: int,
         exempt_bytes: Callable[[], int],
     ) -> None:
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._lease = lease
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
         self._queues = queues
         self._flow = flow
         self._input_memory = input_memory
@@ -119,9 +111,11 @@ class Alarms:
         """The alarms of all live nodes, as of the last tick."""
         self.delay = 0.0
         """Moving average of the event loop delay, in seconds."""
+        cluster.scheduler.on_tick(Phase.THROTTLE, self._record_loop_delay, self.tick)
+        cluster.scheduler.on_tick(Phase.SLOW_CHECKS, self.check)
 
-    def record_loop_delay(self, seconds: float) -> None:
-        self.delay += 0.05 * (max(0.0, seconds) - self.delay)
+    def _record_loop_delay(self) -> None:
+        self.delay += 0.05 * (max(0.0, self._scheduler.tick_delay) - self.delay)
 
     def on_peer_report(self, node: int, row: dict[str, Any]) -> None:
         """Record a peer's alarms and free disk space. An alarm on any node blocks publishers on all nodes."""

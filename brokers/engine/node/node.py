@@ -67,13 +67,14 @@ from brokers.engine.node.cluster.membership import Memberships
 from brokers.engine.node.cluster.metadata_forwarder import MetadataForwarder, metadata_log_status
 from brokers.engine.node.cluster.metadata_service import MetadataService
 from brokers.engine.node.cluster.peer_dispatcher import PeerDispatcher
-from brokers.engine.node.cluster.peers import LEASE, REPLY, TICK_S, Peers
+from brokers.engine.node.cluster.peers import LEASE, REPLY, Peers
 from brokers.engine.node.cluster.provisioning import DefaultAccess, StartupDefinitions
 from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.rpc import Calls, Committer, LeaderRouter
 from brokers.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.engine.node.cluster.startup import Startup
 from brokers.engine.node.disk_scan import DiskScan
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.amqp import AmqpListener, AmqpSocket, ClientSockets, ListenerConfig
 from brokers.engine.node.listeners.backpressure import QueueBackpressure
 from brokers.engine.node.listeners.broker import NodeBroker
@@ -91,12 +92,11 @@ from brokers.engine.node.queues.replica_store import ReplicaStore
 from brokers.engine.node.queues.scrub import Scrub
 from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
 from brokers.engine.node.resource_limits import ResourceLimits
-from brokers.engine.node.scheduler import Scheduler
+from brokers.engine.node.scheduler import TICK_S, Phase, Scheduler
 from brokers.engine.storage.errors import LogFull
 from brokers.engine.storage.sync_marker import SyncMarker
 from brokers.environment import env
 
-TICK = TICK_S
 SHUTDOWN_TIMEOUT_S = 3.0
 """Maximum time that a shutdown waits for leadership transfers and pending acknowledgements."""
 MAX_TURN_S = 0.02
@@ -106,11 +106,11 @@ _log = logging.getLogger(__name__)
 
 
 class Node:
-    """Assembles the components of a node and runs its loop.
+    """Builds the components of a node, layer by layer from the bottom up, and runs its turns.
 
-    Every component receives its collaborators through its constructor. Where two components depend on each other,
-    the one that is built first receives a callback that looks up the other at call time. No component imports
-    this module.
+    A component receives its collaborators through its constructor, and registers its work with the scheduler. This
+    class registers the work of the components that do not know the scheduler. A call into a higher layer goes
+    through a callback or an observer.
 
     ``request_shutdown`` is called when the control API receives a ``shutdown`` call.
     """
@@ -134,143 +134,126 @@ class Node:
         self.memory = MemoryBudget(ResourceLimits.from_environment(local_nodes, 0).memory_bytes)
         self._default_access = DefaultAccess.from_environment()
         self._definitions = StartupDefinitions(self.local)
-        credentials = Credentials(config)
-        self._join_secret = credentials.join_secret
-        self._build_cluster(credentials)
-        self._build_broker(credentials, listener_config)
-        committer = Committer(self.scheduler, self.broker)
-        self.console_fence: ConsoleFence = ConsoleFence(self.metadata, committer, self.lease, self.broker)
-        self._build_state_machines(committer, credentials)
+        self._credentials = Credentials(config)
+
+        cluster = self._build_cluster()
+        self._build_cluster_services(cluster)
+        messaging = self._build_messaging(cluster, listener_config)
+        self._build_listener(messaging)
+        self._build_storage_maintenance(cluster)
+        self._build_state_machines(cluster, messaging)
         self.startup.recover()
-        self._build_statistics(listener_config)
-        self._build_management(committer, credentials, listener_config, request_shutdown)
+        self._build_statistics(cluster, messaging)
+        self._build_control_api(cluster, messaging, request_shutdown)
+        self.peers.handler = PeerDispatcher(
+            cluster, self.queues, self.machines, self.replies, self.forwarder, on_json=self.api.on_json
+        )
 
     # -- assembly -------------------------------------------------------------------------------------
 
-    def _build_cluster(self, credentials: Credentials) -> None:
-        """Build the log, the peer links and the metadata service."""
-        config, me, boot = self.local.config, self.local.me, self.local.boot
-        data_dir = config.data_dir(me.name)
+    def _build_cluster(self) -> ClusterLayer:
+        """Build the log, the metadata, the peer links and the topology lease."""
+        local, scheduler, me = self.local, self.scheduler, self.local.me
+        data_dir = local.config.data_dir(me.name)
         self.sync_marker = SyncMarker(data_dir.with_name(f"{me.name}.synced"))
-        self.clock = SteadyClock(self.sync_marker)
-        self.metadata = Metadata()
-        self.replication = Replication(
+        self.clock = clock = SteadyClock(self.sync_marker)
+        self.metadata = metadata = Metadata()
+        self.replication = replication = Replication(
             me.id,
-            boot,
+            local.boot,
             data_dir / "log",
-            self.scheduler.loop,
+            scheduler.loop,
             self.sync_marker,
-            wake=self.scheduler.wake,
+            wake=scheduler.wake,
             on_failure=self._on_log_failure,
-            peer_ids=[node.id for node in config.nodes if node.id != me.id],
+            peer_ids=[node.id for node in local.config.nodes if node.id != me.id],
             scale_buffer=self.memory.scale_buffer,
         )
-        self.memory.add_cache(self.replication.log.resize_caches)
-        self.peers: Peers = Peers(
+        self.memory.add_cache(replication.log.resize_caches)
+        scheduler.add_work_source(lambda: replication.has_work or replication.has_unwritten_records)
+        self.peers = peers = Peers(
             me,
-            boot,
-            config.cluster_id,
-            credentials.secrets,
+            local.boot,
+            local.config.cluster_id,
+            self._credentials.secrets,
             self.sync_marker,
-            self.clock,
-            self.replication.reportable_position,
-            lambda: self.metadata.state.format,
-            credentials.links,
-            on_peer_record=self.replication.check_peer_record,
-            on_up=lambda node, peer_boot: self.dispatcher.on_peer_up(node, peer_boot),
-            on_down=lambda node: self.dispatcher.on_peer_down(node),
-            on_frame=lambda node, channel, frame, rest: self.dispatcher.on_frame(node, channel, frame, rest),
+            clock,
+            replication.reportable_position,
+            lambda: metadata.state.format,
+            self._credentials.links,
+            on_peer_record=replication.check_peer_record,
             scale_buffer=self.memory.scale_buffer,
         )
-        self.peers.trust(config.rotating_certificates())
-        self.directory = Directory(self.metadata, self.local, self.peers)
-        self.lease = TopologyLease(
+        peers.trust(local.config.rotating_certificates())
+        scheduler.on_tick(Phase.RAFT, lambda: replication.tick(scheduler.now()), peers.tick)
+        scheduler.on_tick(Phase.SLOW_CHECKS, lambda: clock.check(peers.links, not metadata.state.by_group))
+        self.lease = lease = TopologyLease(
             me.id,
-            send=lambda node, frame: self.peers.send(node, LEASE, [frame]),
+            send=lambda node, frame: peers.send(node, LEASE, [frame]),
             clock=lambda: boot_time_ns() / 1e9,
-            log_status=partial(metadata_log_status, self.replication),
-            members=lambda: self.metadata.state.nodes.keys(),
+            log_status=partial(metadata_log_status, replication),
+            members=lambda: metadata.state.nodes.keys(),
         )
-        self.forwarder = MetadataForwarder(self.scheduler, self.peers, self.replication, self.lease)
+        scheduler.on_tick(Phase.LEASE, lease.tick)
+        self.directory = directory = Directory(metadata, local, peers)
+        self.calls = Calls(
+            metadata, local, directory, peers, lease, fence=lambda *call: self.console_fence.run(*call)
+        )
+        return ClusterLayer(
+            local, scheduler, clock, metadata, replication, peers, directory, lease, self.calls
+        )
+
+    def _build_cluster_services(self, cluster: ClusterLayer) -> None:
+        """Build the components that submit metadata commands, locate moved peers and detect slow disks."""
+        scheduler, me, log = self.scheduler, self.local.me.id, self.replication.log
+        self.forwarder = MetadataForwarder(cluster)
         self.service: MetadataService = MetadataService(
             self.metadata,
-            boot,
+            self.local.boot,
             forward=self.forwarder.forward,
             on_event=lambda event: self.applier.on_event(event),
             on_own_change=lambda command, result: self.broker.events.command_applied(command, result),
         )
-        self.calls = Calls(
-            self.metadata,
-            self.local,
-            self.directory,
-            self.peers,
-            self.lease,
-            fence=lambda method, params, run: self.console_fence.run(method, params, run),
+        scheduler.on_tick(Phase.REQUESTS, lambda: self.service.tick(scheduler.now()))
+        self._locator = Locator(cluster, self._credentials)
+        self.disks = disks = SlowDiskDetector()
+        scheduler.on_tick(
+            Phase.SLOW_CHECKS, lambda: disks.record_sample(me, log.stalled_for(scheduler.now()))
         )
-        self._locator = Locator(self.metadata, self.local, credentials, self.peers, self.calls)
-        self.compaction = Compaction(self.replication.log, self.scheduler.loop)
-        self.disks = SlowDiskDetector()
 
-    def _build_broker(self, credentials: Credentials, listener_config: ListenerConfig) -> None:
-        """Build the components that messages pass through: listener, broker, flow control and queues."""
+    def _build_messaging(self, cluster: ClusterLayer, listener_config: ListenerConfig) -> MessagingLayer:
+        """Build the queues, the flow control and the broker."""
+        scheduler, peers = self.scheduler, self.peers
         connections: dict[Connection, str] = {}
-        time_slice, flow, input_memory = (
-            TimeSlice(time.monotonic),
-            PublishGate(self.lease.is_valid),
-            InputMemory(),
-        )
+        time_slice = TimeSlice(time.monotonic)
+        scheduler.add_work_source(lambda: time_slice.deferred_count)
+        flow, input_memory = PublishGate(self.lease.is_valid), InputMemory()
         revocation = Revocation(self.metadata, time_slice, lambda connection: connections.get(connection, ""))
-        self.sockets = ClientSockets(self.scheduler)
+        self.sockets = ClientSockets(scheduler)
         self.queues: Queues = Queues(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.clock,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.lease,
+            cluster,
             revocation,
             self.memory,
             is_congested=self.sockets.is_congested,
             unreachable_nodes=lambda: self.lost_nodes.unreachable(),
-            on_dead_letters=lambda leader: self.dead_letters.send(leader),
-            on_last_consumer_gone=lambda group: self.lifecycle.on_last_consumer_gone(group),
-            on_closed=lambda group, reason: self.lifecycle.on_closed(group, reason),
-            on_link_lost=lambda group: self.lifecycle.on_link_lost(group),
         )
-        self.delays = Delays(self.metadata, self.queues, self.scheduler.loop)
-        self.dead_letters = DeadLettering(
-            self.metadata,
-            self.queues.link,
-            lambda leader: self.queues.schedule_group(leader.group),
-            self.queues.fences.guard,
-            self.queues.exchange_taps,
-        )
-        self.isolation = Isolation(
-            self.local, self.scheduler, self.peers, self.replication, self.lease, connections
-        )
+        self.isolation = Isolation(cluster, connections)
+        self.lost_nodes = LostNodes(cluster, self.queues, self.isolation)
         self.alarms: Alarms = Alarms(
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.lease,
+            cluster,
             self.queues,
             flow,
             input_memory,
             max_message_size=listener_config.connection.max_message_size,
             exempt_bytes=lambda: self.backpressure.exempt_bytes,
         )
-        self.backpressure = QueueBackpressure(
-            self.scheduler, self.directory, self.queues, self.alarms, connections
-        )
+        self.backpressure = QueueBackpressure(cluster, self.queues, self.alarms, connections)
         self.replies = Replies(
             self.local.me.id,
-            lambda node, parts, address: self.peers.send(node, REPLY, parts, address),
+            lambda node, parts, address: peers.send(node, REPLY, parts, address),
             self.lease.is_current,
         )
+        scheduler.on_tick(Phase.QUEUES, self.replies.resume_deliveries)
         self.broker = NodeBroker(
             self.metadata,
             self.local,
@@ -289,398 +272,143 @@ class Node:
             input_memory,
             time_slice,
             connections,
-            credentials.console_passwords,
+            self._credentials.console_passwords,
             listener_config.oauth,
         )
-        self.ack_timeouts = AckTimeouts(self.queues, self.sockets)
+        scheduler.on_tick(Phase.REQUESTS, self.broker.requests.tick)
+        scheduler.on_tick(Phase.SLOW_CHECKS, lambda: self.broker.events.report_alarms(self.alarms.active))
+        self._committer = Committer(scheduler, self.broker)
+        return MessagingLayer(listener_config, self.sockets, self.broker, self.alarms, self.queues)
+
+    def _build_listener(self, messaging: MessagingLayer) -> None:
+        """Build the components that accept clients, on the AMQP ports and through the cluster port."""
+        config = messaging.listener_config
+        self.ack_timeouts = AckTimeouts(self.scheduler, self.queues, self.sockets)
         accept = partial(
-            AmqpSocket, self.scheduler, self.clock, self.queues, self.broker, self.sockets, listener_config
+            AmqpSocket, self.scheduler, self.clock, self.queues, self.broker, self.sockets, config
         )
-        self.listener = AmqpListener(self.local, listener_config, accept)
+        self.listener = AmqpListener(self.local, config, accept)
         self._accept_tunnel = partial(
-            TunnelHandshake, self.local, credentials, partial(accept, is_tunneled=True)
+            TunnelHandshake, self.local, self._credentials, partial(accept, is_tunneled=True)
         )
 
-    def _build_state_machines(self, committer: Committer, credentials: Credentials) -> None:
-        """Build the components that react to committed entries and to peers."""
+    def _build_storage_maintenance(self, cluster: ClusterLayer) -> None:
+        """Build the components that reclaim, verify and repair the log."""
+        scheduler, log = self.scheduler, self.replication.log
         self.snapshots = Snapshots(self.replication, self.queues, self.metadata)
-        self.repairs = Repairs(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.replication,
-            self.calls,
-            self.queues,
-            self.snapshots,
+        scheduler.on_tick(
+            Phase.MAINTENANCE,
+            lambda: self.snapshots.check(scheduler.now(), is_disk_low=DISK in self.alarms.active),
         )
+        self.compaction = Compaction(log, scheduler.loop)
+        scheduler.on_tick(Phase.SLOW_CHECKS, lambda: self.compaction.check(scheduler.now()))
+        self.repairs = Repairs(cluster, self.queues, self.snapshots)
         scan_file = self.local.config.data_dir(self.local.me.name) / "log" / "scan"
-        self.disk_scan = DiskScan(self.metadata, self.replication.log, scan_file, self._scan_interval_s)
-        self.replica_store = ReplicaStore(self.scheduler, self.replication, self.queues)
-        self.memberships = Memberships(
+        self.disk_scan = DiskScan(self.metadata, log, scan_file, self._scan_interval_s)
+
+    def _build_state_machines(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        """Build the components that react to committed entries and to the events of queues."""
+        queues, service, snapshots = self.queues, self.service, self.snapshots
+        self.replica_store = store = ReplicaStore(cluster, queues)
+        self.memberships = memberships = Memberships(cluster, service, queues, store)
+        self.machines = machines = Machines(cluster, self._committer, self._credentials)
+        self.draining = Draining(cluster, messaging)
+        self.delays = Delays(self.metadata, queues, self.scheduler.loop)
+        self.scheduler.on_tick(Phase.QUEUES, self.delays.tick)
+        self.dead_letters = DeadLettering(
             self.metadata,
-            self.local,
-            self.scheduler,
-            self.peers,
-            self.replication,
-            self.service,
-            self.queues,
-            self.replica_store,
+            queues.link,
+            lambda leader: queues.schedule_group(leader.group),
+            queues.fences.guard,
+            queues.exchange_taps,
         )
-        self.machines = Machines(
-            self.metadata,
-            committer,
-            self.local,
-            credentials,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.calls,
-        )
-        self.lost_nodes = LostNodes(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.lease,
-            self.queues,
-            self.isolation,
-        )
-        self.draining = Draining(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.replication,
-            self.queues,
-            self.broker,
-        )
-        self.lifecycle = QueueLifecycle(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.replication,
-            self.queues,
-            self.replica_store,
-            self.delays,
-            self.dead_letters,
-            self.memberships,
-            self.broker,
-            self.sockets,
-        )
-        self.applier = Applier(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.replication,
-            self.service,
-            self.lease,
-            self.queues,
-            self.snapshots,
-            self.memberships,
-            self.machines,
-            self.broker,
-            self.lifecycle,
-        )
-        self.dispatcher: PeerDispatcher = PeerDispatcher(
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.lease,
-            self.calls,
-            self.queues,
-            self.machines,
-            self.replies,
-            self.forwarder,
-            on_json=lambda node, data: self.api.on_json(node, data),
-        )
+        lifecycle = QueueLifecycle(cluster, messaging, store, self.delays, self.dead_letters, memberships)
+        queues.observer = lifecycle
+        self.applier = Applier(cluster, messaging, service, snapshots, memberships, machines, lifecycle)
         self.startup = Startup(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.replication,
-            self.service,
-            self.lease,
-            self.queues,
-            self.replica_store,
-            self.snapshots,
-            self.memberships,
-            self.machines,
-            self.lifecycle,
-            self._default_access,
+            cluster, service, queues, store, snapshots, memberships, machines, lifecycle, self._default_access
         )
 
-    def _build_statistics(self, listener_config: ListenerConfig) -> None:
-        usage = UsageMeter(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.queues,
-            self.alarms,
-            self.broker,
-            self.sockets,
-            listener_config,
-        )
+    def _build_statistics(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        """Build this node's view of the cluster."""
+        usage = UsageMeter(cluster, messaging)
         statistics = Statistics(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.clock,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.queues,
-            self.isolation,
-            self.alarms,
-            self.disks,
-            self.broker,
-            self.sockets,
-            listener_config,
-            self.draining,
-            usage,
-            self.repairs,
-            self.disk_scan,
+            cluster, messaging, self.isolation, self.disks, self.draining, usage, self.repairs, self.disk_scan
         )
-        queue_rows = QueueRows(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.replication,
-            self.queues,
-            self.broker,
-        )
-        self.view = ClusterRows(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.queues,
-            self.alarms,
-            self.broker,
-            statistics,
-            queue_rows,
-        )
+        self.view = ClusterRows(cluster, messaging, statistics, QueueRows(cluster, messaging))
 
-    def _build_management(
-        self,
-        committer: Committer,
-        credentials: Credentials,
-        listener_config: ListenerConfig,
-        request_shutdown: Callable[[], None],
+    def _build_control_api(
+        self, cluster: ClusterLayer, messaging: MessagingLayer, request_shutdown: Callable[[], None]
     ) -> None:
         """Build the control server and register the methods of the control API."""
-        router = LeaderRouter(self.metadata, self.scheduler, self.peers, self.calls, self.queues)
-        balancer = Balancer(
-            self.metadata,
-            self.scheduler,
-            self.directory,
-            self.replication,
-            self.calls,
-            self.queues,
-            self.disks,
-        )
-        client_rows = ClientRows(
-            self.metadata, self.local, self.scheduler, self.queues, self.sockets, self.broker.traffic
-        )
-        traffic = TrafficApi(self.metadata, self.local, self.calls, self.broker)
+        metadata, local, scheduler, calls = self.metadata, self.local, self.scheduler, self.calls
+        queues, broker, view, machines = self.queues, self.broker, self.view, self.machines
+        committer, credentials = self._committer, self._credentials
+        self.console_fence: ConsoleFence = ConsoleFence(metadata, committer, self.lease, broker)
+        scheduler.on_tick(Phase.CONSOLE_FENCE, self.console_fence.tick)
+        router = LeaderRouter(metadata, scheduler, self.peers, calls, queues)
+        client_rows = ClientRows(cluster, messaging, broker.traffic)
+        traffic = TrafficApi(metadata, local, calls, broker)
+        balancer = Balancer(cluster, queues, self.disks)
         nodes = NodesApi(
-            self.metadata,
-            committer,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.calls,
-            self.machines,
-            self.draining,
-            balancer,
-            self.view.usage,
-            self.view.connections_of,
+            cluster, committer, machines, self.draining, balancer, view.usage, view.connections_of
         )
-        scrub = Scrub(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.calls,
-            self.queues,
-            self.replica_store,
-            self.memberships,
-        )
-        surplus = SurplusReplicas(
-            self.metadata,
-            self.local,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.calls,
-            self.queues,
-            self.replica_store,
-        )
+        scrub = Scrub(cluster, queues, self.replica_store, self.memberships)
+        surplus = SurplusReplicas(cluster, queues, self.replica_store)
         self.api = NodeApi(
-            self.metadata,
+            cluster,
+            messaging,
             router,
-            self.local,
-            self.scheduler,
-            self.directory,
-            self.peers,
-            self.replication,
-            self.calls,
-            self.queues,
-            self.machines,
-            listener_config,
+            machines,
             self.draining,
-            self.view,
+            view,
             nodes,
             scrub,
             surplus,
             request_shutdown,
-            self.broker.activity,
+            broker.activity,
             traffic,
         )
         self.control = ControlServer(
             self.api,
             credentials.secrets,
             links=credentials.links,
-            lookup_secret=self.machines.lookup_invitation_secret,
+            lookup_secret=machines.lookup_invitation_secret,
         )
-        attachments = AttachmentsApi(self.metadata, self.local, credentials, self.lease)
-        apis = (
-            attachments,
-            self.api,
-            self._locator,
-            self.machines,
-            nodes,
-            scrub,
-            surplus,
-            self.repairs,
-            self.disk_scan,
-            SalvageApi(
-                self.metadata,
-                self.local,
-                self.scheduler,
-                self.directory,
-                self.replication,
-                self.calls,
-                self.queues,
-                self.repairs,
-            ),
-            AdminApi(self.metadata, committer, self.broker, self.view.connections),
-            ClientsApi(
-                self.metadata, self.local, self.peers, self.calls, self.queues, self.broker, client_rows
-            ),
-            ClientDetailsApi(
-                self.metadata,
-                self.local,
-                self.calls,
-                self.queues,
-                self.sockets,
-                self.ack_timeouts,
-                client_rows,
-            ),
-            OverviewApi(
-                self.metadata,
-                self.local,
-                self.scheduler,
-                self.calls,
-                self.broker,
-                self.listener,
-                listener_config,
-                self.view,
-            ),
-            RotationApi(
-                self.metadata,
-                committer,
-                self.local,
-                credentials,
-                self.peers,
-                self.lease,
-                self.machines,
-                self.broker,
-                self.control,
-                attachments,
-            ),
-            ArchiveApi(
-                self.metadata,
-                self.local,
-                self.scheduler,
-                self.directory,
-                self.replication,
-                self.queues,
-                self.snapshots,
-            ),
-            BackupApi(
-                self.metadata,
-                self.local,
-                self.scheduler,
-                self.clock,
-                self.directory,
-                self.calls,
-                self.queues,
-                self.alarms,
-                self.view,
-            ),
-            AuthenticationApi(self.metadata, self.local, self.broker.logins, self.lease),
-            BrowseApi(self.metadata, router),
-            MessageGroupsApi(self.metadata, router),
-            ConsoleHostApi(self.metadata, committer, self.local, self.broker),
-            DelayedApi(self.metadata, router, self.scheduler, self.delays),
-            DiscoveryApi(self.metadata, self.local, self.peers, self.lease),
-            ForcedRecoveryApi(
-                self.metadata,
-                committer,
-                self.local,
-                self.scheduler,
-                self.directory,
-                self.peers,
-                self.replication,
-                self.queues,
-                self.replica_store,
-            ),
-            HistoryApi(self.metadata, router),
-            RetentionLeaseApi(self.metadata, self.scheduler, self.queues),
-            user_messages := UserMessagesApi(
-                self.metadata, committer, self.scheduler, self.broker, listener_config.connection
-            ),
-            MessagesApi(
-                self.metadata, committer, self.scheduler, self.queues, self.broker, user_messages.publish
-            ),
-            RedriveApi(self.metadata, router, self.local, self.scheduler, self.queues),
-            ReplayApi(
-                self.metadata,
-                router,
-                self.local,
-                self.scheduler,
-                self.directory,
-                self.peers,
-                self.calls,
-                self.queues,
-                self.alarms,
-            ),
-            NodeLogsApi(self.metadata, self.local, self.peers, self.calls),
-            SurveyApi(self.metadata, router, self.calls, self.queues),
-            TailsApi(self.metadata, self.calls, self.queues, self.broker.invalidate_routes, self.clock.now),
-            TrafficControlApi(self.metadata, router, self.scheduler, self.queues, self.view),
-            TopologyApi(self.metadata, self.queues, self.calls),
-            traffic,
+        attachments = AttachmentsApi(metadata, local, credentials, self.lease)
+        user_messages = UserMessagesApi(
+            metadata, committer, scheduler, broker, messaging.listener_config.connection
         )
-        for api in apis:
-            self.calls.methods |= api.methods
+        for api in (
+            *(self.api, self._locator, self.repairs, self.disk_scan, machines),
+            *(attachments, nodes, scrub, surplus, traffic, user_messages),
+            AdminApi(metadata, committer, broker, view.connections),
+            ArchiveApi(cluster, queues, self.snapshots),
+            AuthenticationApi(metadata, local, broker.logins, self.lease),
+            BackupApi(cluster, messaging, view),
+            BrowseApi(metadata, router),
+            ClientDetailsApi(cluster, messaging, self.ack_timeouts, client_rows),
+            ClientsApi(cluster, messaging, client_rows),
+            ConsoleHostApi(metadata, committer, local, broker),
+            DelayedApi(metadata, router, scheduler, self.delays),
+            DiscoveryApi(metadata, local, self.peers, self.lease),
+            ForcedRecoveryApi(cluster, committer, queues, self.replica_store),
+            HistoryApi(metadata, router),
+            MessageGroupsApi(metadata, router),
+            MessagesApi(metadata, committer, scheduler, queues, broker, user_messages.publish),
+            NodeLogsApi(metadata, local, self.peers, calls),
+            OverviewApi(cluster, messaging, self.listener, view),
+            RedriveApi(metadata, router, local, scheduler, queues),
+            ReplayApi(cluster, messaging, router),
+            RetentionLeaseApi(metadata, scheduler, queues),
+            RotationApi(cluster, committer, credentials, machines, broker, self.control, attachments),
+            SalvageApi(cluster, queues, self.repairs),
+            SurveyApi(metadata, router, calls, queues),
+            TailsApi(metadata, calls, queues, broker.invalidate_routes, self.clock.now),
+            TopologyApi(metadata, queues, calls),
+            TrafficControlApi(metadata, router, scheduler, queues, view),
+        ):
+            calls.methods |= api.methods
 
     # -- startup and shutdown -------------------------------------------------------------------------
 
@@ -693,8 +421,8 @@ class Node:
             self._accept_tunnel,
         )
         for work in (
-            self._tick(),
-            self._join_secret.follow_file(),
+            self.scheduler.run_ticks(),
+            self._credentials.join_secret.follow_file(),
             self._locator.run(),
             self.disk_scan.run(),
         ):
@@ -716,13 +444,13 @@ class Node:
         self.listener.close()
         await self.transfer_leaderships(SHUTDOWN_TIMEOUT_S)
         self.sockets.close_all("broker is shutting down")
-        await asyncio.sleep(TICK)
+        await asyncio.sleep(TICK_S)
         while self.scheduler.now() < deadline:
             # Messages acknowledged during a leader change would be redelivered unless the new leader learns
             # of it.
             if not any(link.settling for link in self.queues.links.values()):
                 break
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(TICK_S)
         self.lease.release()
         if self.broker.token_logins is not None:
             self.broker.token_logins.keys.close()
@@ -742,60 +470,9 @@ class Node:
             groups, len(groups), allow_any_voter=True
         ):
             self.scheduler.wake()
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(TICK_S)
 
-    # -- the loop -------------------------------------------------------------------------------------
-
-    async def _tick(self) -> None:
-        scheduler = self.scheduler
-        last_tick_at = scheduler.now()
-        last_slow_tick_at = last_tick_at
-        cpu_time = time.thread_time()
-        while True:
-            await asyncio.sleep(TICK)
-            now = scheduler.now()
-            scheduler.awake.tick(now)
-            self.alarms.record_loop_delay(now - last_tick_at - TICK)
-            self.console_fence.tick()
-            self.lease.tick()
-            self.backpressure.tick()
-            self.alarms.tick()
-            previous_cpu_time, cpu_time = cpu_time, time.thread_time()
-            scheduler.longest_turn = max(
-                scheduler.longest_turn, min(now - last_tick_at - TICK, cpu_time - previous_cpu_time)
-            )
-            last_tick_at = now
-            self.replication.tick(now)
-            self.peers.tick()
-            self.queues.send_deferred_hellos()
-            self.queues.resume_suspended()
-            self.queues.resume_throttled()
-            self.queues.give_up_on_silent_nodes()
-            self.lifecycle.close_crashed()
-            self.queues.release_acks()
-            self.queues.fire_timers()
-            self.queues.resume_deliveries()
-            self.replies.resume_deliveries()
-            self.delays.tick()
-            self.service.tick(now)
-            self.broker.requests.tick()
-            self.isolation.tick()
-            self.lost_nodes.tick()
-            self.snapshots.check(now, is_disk_low=DISK in self.alarms.active)
-            self.repairs.tick()
-            self.startup.bootstrap()
-            if now - last_slow_tick_at >= 0.5:
-                last_slow_tick_at = now
-                self.sockets.schedule_checks()
-                self.clock.check(self.peers.links, not self.metadata.state.by_group)
-                self.disks.record_sample(self.local.me.id, self.replication.log.stalled_for(now))
-                self.alarms.check()
-                self.broker.events.report_alarms(self.alarms.active)
-                self.ack_timeouts.check(now)
-                self.compaction.check(now)
-                self.memberships.check()
-            self.sockets.tick()
-            scheduler.wake()
+    # -- turns ----------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
         if self._is_closing:
@@ -810,26 +487,11 @@ class Node:
                 self.replication.write()
                 if self.replication.has_work:
                     self._process(deadline)
-            self.scheduler.is_scheduled = False
-            if self._has_work():
-                self.scheduler.wake()
+            self.scheduler.end_turn()
             if self.queues.stale_stats:
                 self.view.on_queues_changed()
         except Exception as error:
             self.scheduler.fail(error)
-
-    def _has_work(self) -> bool:
-        """Return whether another iteration is needed.
-
-        ``wake`` has no effect during an iteration, so work that is missing here would wait for the next tick.
-        """
-        return bool(
-            self.queues.has_work
-            or self.replication.has_work
-            or self.replication.has_unwritten_records
-            or self.sockets.dirty
-            or self.broker.slice.deferred_count
-        )
 
     def _process(self, deadline: float) -> None:
         """Run Raft and the queues until ``deadline``, and write to the sockets."""

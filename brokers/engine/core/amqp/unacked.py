@@ -122,7 +122,6 @@ class AckTimeoutMonitor:
         if not tag:
             return None
         consumer, _ = channel.unacked[tag]
-        # Also for a new delivery, because the caller schedules its next check by the shortest timeout.
         timeout_ms = get_timeout_ms(consumer)
         if timeout_ms is None or (now - self._since) * 1000 < timeout_ms:
             return None

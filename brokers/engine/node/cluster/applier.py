@@ -4,25 +4,18 @@ from __future__ import annotations
 
 from functools import partial
 
-from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata import commands, events
-from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import NodeInfo
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry, Snapshot
 from brokers.engine.core.raft.types import Role, RoleChange
-from brokers.engine.node.cluster.directory import Directory
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.membership import Memberships
 from brokers.engine.node.cluster.metadata_service import MetadataService
-from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.snapshots import Snapshots
-from brokers.engine.node.listeners.broker import NodeBroker
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.event_exchange import event_exchange
 from brokers.engine.node.listeners.firehose import trace_exchange
-from brokers.engine.node.local_node import LocalNode
 from brokers.engine.node.queues.lifecycle import QueueLifecycle
-from brokers.engine.node.queues.manager import Queues
-from brokers.engine.node.scheduler import Scheduler
 
 
 class Applier:
@@ -33,32 +26,26 @@ class Applier:
 
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
         service: MetadataService,
-        lease: TopologyLease,
-        queues: Queues,
         snapshots: Snapshots,
         memberships: Memberships,
         machines: Machines,
-        broker: NodeBroker,
         lifecycle: QueueLifecycle,
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
         self._service = service
-        self._lease = lease
-        self._queues = queues
+        self._lease = cluster.lease
+        self._queues = messaging.queues
         self._snapshots = snapshots
         self._memberships = memberships
         self._machines = machines
-        self._broker = broker
+        self._broker = messaging.broker
         self._lifecycle = lifecycle
 
     def on_role(self, change: RoleChange) -> None:

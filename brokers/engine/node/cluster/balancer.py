@@ -17,12 +17,8 @@ from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.cluster.rpc import Calls
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 MOVES_PER_ROUND = 10
 """Maximum number of leadership transfers per round. They run sequentially."""
@@ -36,21 +32,12 @@ _log = logging.getLogger(__name__)
 class Balancer:
     """Plans leadership transfers. Every node can plan, but only the metadata leader executes automatically."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        calls: Calls,
-        queues: Queues,
-        disks: SlowDiskDetector,
-    ) -> None:
-        self._metadata = metadata
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
-        self._calls = calls
+    def __init__(self, cluster: ClusterLayer, queues: Queues, disks: SlowDiskDetector) -> None:
+        self._metadata = cluster.metadata
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._calls = cluster.calls
         self._queues = queues
         self._disks = disks
         self._balance_after_s = env.MQ_BALANCE_AFTER

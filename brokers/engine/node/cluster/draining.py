@@ -12,13 +12,7 @@ from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.core.raft.types import ChangeRefused, Status
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 MAX_CONCURRENT_TRANSFERS = 100
 STOP_ANNOUNCEMENT_TTL_S = 15.0
@@ -30,23 +24,14 @@ _log = logging.getLogger(__name__)
 class Draining:
     """Transfers queue leaderships away from this node if it is drained, or if its replica has failed."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        queues: Queues,
-        broker: NodeBroker,
-    ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
-        self._queues = queues
-        self._broker = broker
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._queues = messaging.queues
+        self._broker = messaging.broker
         self._stop_requested_at = 0.0
         self._stop_expires_at = float("-inf")
 

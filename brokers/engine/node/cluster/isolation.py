@@ -7,16 +7,14 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.lease import LEASE_S, TopologyLease
+from brokers.engine.core.lease import LEASE_S
 from brokers.engine.core.raft.records import METADATA_GROUP
+from brokers.engine.node.scheduler import Phase
 from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer
 
 REFUSE_AFTER_FRACTION = 0.7
 """Pending requests fail after this fraction of the timeout.
@@ -37,24 +35,17 @@ class Isolation:
     node lost, so a node that cannot reach it must close its clients first.
     """
 
-    def __init__(
-        self,
-        local: LocalNode,
-        scheduler: Scheduler,
-        peers: Peers,
-        replication: Replication,
-        lease: TopologyLease,
-        connections: Mapping[Connection, str],
-    ) -> None:
-        self._local = local
-        self._scheduler = scheduler
-        self._peers = peers
-        self._replication = replication
-        self._lease = lease
+    def __init__(self, cluster: ClusterLayer, connections: Mapping[Connection, str]) -> None:
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
         self._connections = connections
         self.timeout_s = env.MQ_ISOLATION_TIMEOUT
         self._majority_heard_at = self._scheduler.awake()
         self.is_isolated = False
+        cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
     @property
     def reason(self) -> str:

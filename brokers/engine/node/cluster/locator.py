@@ -23,14 +23,14 @@ from brokers.engine.control.client import Endpoint, NodeUnreachable, call_once
 from brokers.engine.control.params import Params, number, table, text
 from brokers.engine.control.protocol import ControlError, LineStream, bad_params
 from brokers.engine.hosts import LOOPBACK
-from brokers.engine.node.cluster.peers import CONNECT_TIMEOUT_S, SUSPECT_AFTER_S, Peers
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.peers import CONNECT_TIMEOUT_S, SUSPECT_AFTER_S
+from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.peer_list import configured_peers
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.machine_keys import TlsContexts
-    from brokers.engine.node.local_node import Credentials, LocalNode
+    from brokers.engine.node.layers import ClusterLayer
+    from brokers.engine.node.local_node import Credentials
 
 MIN_SEARCH_INTERVAL_S: Final = 0.5
 MAX_SEARCH_INTERVAL_S: Final = 4.0
@@ -50,14 +50,12 @@ class Sighting(NamedTuple):
 class Locator(Api):
     """Searches for unreachable nodes, and records verified moves in ``cluster.json``."""
 
-    def __init__(
-        self, metadata: Metadata, local: LocalNode, credentials: Credentials, peers: Peers, calls: Calls
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
+    def __init__(self, cluster: ClusterLayer, credentials: Credentials) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
         self._credentials = credentials
-        self._peers = peers
-        self._calls = calls
+        self._peers = cluster.peers
+        self._calls = cluster.calls
         peer_list = configured_peers()
         self._seeds = () if peer_list is None else peer_list.peers
         self._tasks: asyncio.TaskGroup | None = None

@@ -15,17 +15,12 @@ from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import Destination, NodeInfo, ResourceKind
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.raft.records import METADATA_GROUP
+from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.cluster.isolation import Isolation
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 ISOLATION_MARGIN_S = 1.0
 """A silent node is lost this long after the isolation timeout, counted from the loss of its link. By then it has
@@ -75,30 +70,20 @@ def _is_deleted_with_node(vhost: VHost, target: Destination, node: int) -> bool:
 class LostNodes:
     """Tracks how long each peer has been unreachable, and declares it lost after a timeout."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        lease: TopologyLease,
-        queues: Queues,
-        isolation: Isolation,
-    ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._lease = lease
+    def __init__(self, cluster: ClusterLayer, queues: Queues, isolation: Isolation) -> None:
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
         self._queues = queues
         self._isolation = isolation
         self._absent_since: dict[int, float] = {}
         self._retry_at: dict[int, float] = {}
         """The lost nodes, each with the time at which to propose ``node_lost`` again."""
+        cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
     def unreachable(self) -> set[int]:
         """Return the nodes that have no link but are not yet lost."""

@@ -43,17 +43,14 @@ from brokers.engine.node.cluster.admissions import (
     replaced_nodes,
 )
 from brokers.engine.node.cluster.discovery import record_removals
-from brokers.engine.node.cluster.peers import JSON, Peers
-from brokers.engine.node.cluster.rpc import Api, Calls, Committer
+from brokers.engine.node.cluster.peers import JSON
+from brokers.engine.node.cluster.rpc import Api, Committer
 from brokers.engine.node_names import name_for_host, numbered_name
 from brokers.environment import MAX_NODES, ZONE_PATTERN
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import Credentials, LocalNode
-    from brokers.engine.node.scheduler import Scheduler
+    from brokers.engine.node.layers import ClusterLayer
+    from brokers.engine.node.local_node import Credentials
 
 INVITATION_TTL_S: Final = 3600.0
 MAX_CLOCK_SKEW_S: Final = 30.0
@@ -75,26 +72,15 @@ _log = logging.getLogger(__name__)
 class Machines(Api):
     """Tracks the machines of the cluster, and handles invitations and joins."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        committer: Committer,
-        local: LocalNode,
-        credentials: Credentials,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        calls: Calls,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
+    def __init__(self, cluster: ClusterLayer, committer: Committer, credentials: Credentials) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
         self._credentials = credentials
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._calls = calls
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._calls = cluster.calls
         self._commit = committer.commit
         self._invitations: dict[str, tuple[bytes, float]] = {}
         """The secret and the creation time of each invitation."""

@@ -16,16 +16,13 @@ from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, UnreadableRecord
 from brokers.engine.core.raft.types import ChangeRefused, Membership, Status
 from brokers.engine.node.cluster.metadata_service import MetadataService
-from brokers.engine.node.cluster.peers import Peers
+from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.engine.config import ClusterConfig
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replica_store import ReplicaStore
-    from brokers.engine.node.scheduler import Scheduler
 
 MAX_CAUGHT_UP_LAG = 64
 """Maximum lag, in entries, at which a learner is promoted to a voter."""
@@ -49,21 +46,13 @@ class Memberships:
     """Drives the membership changes of the groups that this node leads. A new leader rechecks its group."""
 
     def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        peers: Peers,
-        replication: Replication,
-        service: MetadataService,
-        queues: Queues,
-        replica_store: ReplicaStore,
+        self, cluster: ClusterLayer, service: MetadataService, queues: Queues, replica_store: ReplicaStore
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._peers = peers
-        self._replication = replication
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._peers = cluster.peers
+        self._replication = cluster.replication
         self._service = service
         self._queues = queues
         self._replica_store = replica_store
@@ -77,6 +66,7 @@ class Memberships:
         """The groups that this node left through commands that it has not reapplied since it started."""
         self._unscanned: list[int] = []
         """The indexes of damaged entries in which this node may have left further groups."""
+        cluster.scheduler.on_tick(Phase.SLOW_CHECKS, self.check)
 
     def scan_unapplied_log(self) -> None:
         """Find the groups that this node has left, in the unapplied part of the metadata log.

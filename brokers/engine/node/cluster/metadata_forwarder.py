@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.lease import MAX_TRANSIT_S, LogStatus, TopologyLease
+from brokers.engine.core.lease import MAX_TRANSIT_S, LogStatus
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.node.cluster.peers import COMMAND, Peers
+from brokers.engine.node.cluster.peers import COMMAND
 from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node.scheduler import Scheduler
+from brokers.engine.node.layers import ClusterLayer
 
 CLOCK_BYTES = 8
 """Size of the clock reading in front of a ``COMMAND`` frame."""
@@ -15,13 +15,11 @@ CLOCK_BYTES = 8
 class MetadataForwarder:
     """Sends commands to the leader and, on the leader, proposes the commands of peers."""
 
-    def __init__(
-        self, scheduler: Scheduler, peers: Peers, replication: Replication, lease: TopologyLease
-    ) -> None:
-        self._scheduler = scheduler
-        self._peers = peers
-        self._replication = replication
-        self._lease = lease
+    def __init__(self, cluster: ClusterLayer) -> None:
+        self._scheduler = cluster.scheduler
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
 
     def forward(self, payload: bytes) -> bool:
         """Send a command to the metadata leader. Return whether it was sent."""

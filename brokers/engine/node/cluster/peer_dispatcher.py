@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from brokers.engine.core.lease import TopologyLease
-from brokers.engine.node.cluster.directory import Directory
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.metadata_forwarder import MetadataForwarder
-from brokers.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, RAFT, REPLY, SESSION, Peers
-from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node.cluster.rpc import Calls
+from brokers.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, RAFT, REPLY, SESSION
+from brokers.engine.node.layers import ClusterLayer
 from brokers.engine.node.listeners.direct_reply_to import Replies
 from brokers.engine.node.queues.manager import Queues
-from brokers.engine.node.scheduler import Scheduler
 
 
 class PeerDispatcher:
@@ -21,12 +17,7 @@ class PeerDispatcher:
 
     def __init__(
         self,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        lease: TopologyLease,
-        calls: Calls,
+        cluster: ClusterLayer,
         queues: Queues,
         machines: Machines,
         replies: Replies,
@@ -34,12 +25,12 @@ class PeerDispatcher:
         *,
         on_json: Callable[[int, bytes], None],
     ) -> None:
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._lease = lease
-        self._calls = calls
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
+        self._calls = cluster.calls
         self._queues = queues
         self._machines = machines
         self._replies = replies

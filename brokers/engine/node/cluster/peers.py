@@ -20,7 +20,7 @@ from itertools import count
 from math import inf
 from struct import Struct
 from struct import error as struct_error
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 from brokers.engine import machine_keys, resolver
 from brokers.engine.config import NodeConfig, local_address
@@ -32,6 +32,7 @@ from brokers.engine.core.peer_stream import Inbox, Outbox
 from brokers.engine.credentials import Keyring
 from brokers.engine.node.clocks import SteadyClock
 from brokers.engine.node.cluster.relay import Relay, Route, Tunnel
+from brokers.engine.node.scheduler import TICK_S
 from brokers.engine.safe_log import unauthenticated_log
 from brokers.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
 
@@ -61,8 +62,6 @@ MIN_CARRIER_AGE_TICKS: Final = 150
 After a restart or a partition, the direct link that is still missing is about to come up too.
 """
 PROBE_ATTEMPTS: Final = 3
-TICK_S: Final = 0.02
-"""The interval at which ``Peers.tick`` is called."""
 HEARTBEAT_TICKS: Final = 25
 """Ticks between heartbeats (half a second)."""
 LINK_TIMEOUT_TICKS: Final = 100
@@ -171,7 +170,7 @@ class PeerLink(asyncio.Protocol):
         elif channel == RELAY:
             self._peers.relay.receive(self.node, frame + rest)
         else:
-            self._peers.on_frame(self.node, channel, frame, rest)
+            self._peers.handler.on_frame(self.node, channel, frame, rest)
 
     def _continue_handshake(self, data: bytes) -> bytes:
         data, self._partial_line = self._partial_line + data, b""
@@ -261,13 +260,26 @@ class PeerLink(asyncio.Protocol):
             self.transport.write(data)
 
 
+class PeerHandler(Protocol):
+    """Handles the connects, disconnects and messages of all peers."""
+
+    def on_peer_up(self, node: int, boot: int) -> None: ...
+
+    def on_peer_down(self, node: int) -> None: ...
+
+    def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
+        """Handle a message. See ``Inbox.frames``."""
+
+
 class Peers:
     """All peer links of a node. The callbacks run on the node's event loop.
 
     ``synced()`` returns the synced position of this node's log, and ``format_()`` the cluster's format.
-    ``on_peer_record(node, boot, position)`` receives a connecting peer's record of this node's log. For
-    ``on_frame(node, channel, frame, rest)``, see ``Inbox.frames``.
+    ``on_peer_record(node, boot, position)`` receives a connecting peer's record of this node's log.
     """
+
+    handler: PeerHandler
+    """Set before the event loop runs. It depends on this object, so it cannot be an argument."""
 
     def __init__(
         self,
@@ -282,9 +294,6 @@ class Peers:
         tls: machine_keys.TlsContexts | None = None,
         *,
         on_peer_record: Callable[[int, int, Position], None],
-        on_up: Callable[[int, int], None],
-        on_down: Callable[[int], None],
-        on_frame: Callable[[int, int, bytes, bytes], None],
         scale_buffer: Callable[[int], int] = int,
     ) -> None:
         self._max_backlog_bytes = scale_buffer(MAX_CHANNEL_BACKLOG_BYTES)
@@ -298,9 +307,6 @@ class Peers:
         self._format = format_
         self._tls = tls
         self._on_peer_record = on_peer_record
-        self._on_up = on_up
-        self._on_down = on_down
-        self.on_frame = on_frame
         self.links: dict[int, PeerLink] = {}
         self._dirty: set[PeerLink] = set()
         self._server: asyncio.Server | None = None
@@ -581,7 +587,7 @@ class Peers:
         else:
             _log.info("connected to node %s", link.node)
         self._send_heartbeat(link)
-        self._on_up(link.node, boot)
+        self.handler.on_peer_up(link.node, boot)
 
     def on_link_closed(self, link: PeerLink) -> None:
         self._dirty.discard(link)
@@ -600,7 +606,7 @@ class Peers:
 
     def _link_down(self, link: PeerLink) -> None:
         self.relay.link_down(link.node)
-        self._on_down(link.node)
+        self.handler.on_peer_down(link.node)
 
     def send(self, node: int, channel: int, parts: Sequence[bytes], lane: Hashable = None) -> bool:
         """Queue a message for ``node``. Return False and drop the message if the node is unreachable.

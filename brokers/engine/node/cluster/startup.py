@@ -5,24 +5,20 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import NodeInfo
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.machines import Machines
 from brokers.engine.node.cluster.membership import Memberships, initial_metadata_membership
 from brokers.engine.node.cluster.metadata_service import MetadataService
-from brokers.engine.node.cluster.peers import TICK_S
 from brokers.engine.node.cluster.provisioning import DefaultAccess
-from brokers.engine.node.cluster.replication import Replication
 from brokers.engine.node.cluster.snapshots import Snapshots
-from brokers.engine.node.local_node import LocalNode
+from brokers.engine.node.layers import ClusterLayer
 from brokers.engine.node.queues.lifecycle import QueueLifecycle
 from brokers.engine.node.queues.manager import Queues
 from brokers.engine.node.queues.replica_store import ReplicaStore
-from brokers.engine.node.scheduler import Scheduler
+from brokers.engine.node.scheduler import TICK_S, Phase
 
 _log = logging.getLogger(__name__)
 
@@ -32,12 +28,8 @@ class Startup:
 
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        replication: Replication,
+        cluster: ClusterLayer,
         service: MetadataService,
-        lease: TopologyLease,
         queues: Queues,
         replica_store: ReplicaStore,
         snapshots: Snapshots,
@@ -46,12 +38,12 @@ class Startup:
         lifecycle: QueueLifecycle,
         default_access: DefaultAccess,
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._replication = replication
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._replication = cluster.replication
         self._service = service
-        self._lease = lease
+        self._lease = cluster.lease
         self._queues = queues
         self._replica_store = replica_store
         self._snapshots = snapshots
@@ -60,6 +52,7 @@ class Startup:
         self._lifecycle = lifecycle
         self._default_access = default_access
         self._bootstrapping = False
+        cluster.scheduler.on_tick(Phase.MAINTENANCE, self.bootstrap)
 
     def recover(self) -> None:
         """Restore the metadata and the queue replicas from the log."""

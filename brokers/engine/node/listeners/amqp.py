@@ -25,6 +25,7 @@ from brokers.engine.node.listeners import addresses as listener_addresses
 from brokers.engine.node.listeners import oauth_settings
 from brokers.engine.node.listeners.proxied import ProxiedProtocol
 from brokers.engine.node.listeners.tls import TlsCertificates, from_environment
+from brokers.engine.node.scheduler import Phase, RecurringCheck
 from brokers.engine.safe_log import unauthenticated_log
 from brokers.environment import env
 
@@ -53,10 +54,12 @@ MAX_CONNECTIONS = 20_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
 """High enough for the clients behind one NAT or proxy to reconnect all at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
+HEARTBEAT_CHECK_INTERVAL_S = 0.5
+"""Half of the shortest heartbeat timeout that a client can negotiate."""
 MAX_CHECKS_PER_TICK = 500
-"""Maximum number of connections of one round whose heartbeats and timeouts are checked in a tick of the node."""
+"""Maximum number of connections with a short heartbeat, and of other connections, that one tick checks."""
 SHORT_HEARTBEAT_S = 10
-"""Connections with a shorter heartbeat have their own round, because one over all connections can take seconds."""
+"""Connections with a shorter heartbeat do not wait for the checks of the others, which can lag by seconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -352,15 +355,26 @@ class ClientSockets:
         self.by_connection: dict[Connection, AmqpSocket] = {}
         self.dirty: set[AmqpSocket] = set()
         self._wake = scheduler.wake
-        self._unchecked: dict[bool, list[AmqpSocket]] = {True: [], False: []}
-        """The rest of each round of checks, by whether its connections have a short heartbeat."""
+        self._short_heartbeats, self._long_heartbeats = (
+            RecurringCheck(
+                scheduler, Phase.CLIENTS, self._check, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
+            )
+            for _ in range(2)
+        )
+        self.checks = [self._short_heartbeats]
+        """The checks to which each new socket is added."""
+        scheduler.add_work_source(lambda: self.dirty)
 
     def add(self, client: AmqpSocket) -> None:
         self.by_connection[client.connection] = client
+        for check in self.checks:
+            check.add(client)
 
     def remove(self, client: AmqpSocket) -> None:
         del self.by_connection[client.connection]
         self.dirty.discard(client)
+        for check in (*self.checks, self._long_heartbeats):
+            check.discard(client)
         self._wake()
 
     def mark_dirty(self, client: AmqpSocket) -> None:
@@ -373,24 +387,16 @@ class ClientSockets:
         for client in sockets:
             client.flush()
 
-    def schedule_checks(self) -> None:
-        """Start the rounds of heartbeat and timeout checks that are not in progress."""
-        for is_short, unchecked in self._unchecked.items():
-            if not unchecked:
-                unchecked.extend(
-                    client
-                    for connection, client in self.by_connection.items()
-                    if (0 < connection.heartbeat < SHORT_HEARTBEAT_S) == is_short
-                )
-
-    def tick(self) -> None:
-        """Check the heartbeats and timeouts of the next ``MAX_CHECKS_PER_TICK`` connections of each round."""
-        for unchecked in self._unchecked.values():
-            for _ in range(min(len(unchecked), MAX_CHECKS_PER_TICK)):
-                client = unchecked.pop()
-                if client.connection in self.by_connection:
-                    client.tick()
-                    self.dirty.add(client)
+    def _check(self, client: AmqpSocket) -> int:
+        """Check a connection's heartbeat and timeouts."""
+        connection = client.connection
+        # The heartbeat is negotiated before the virtual host is opened, and never changes afterward.
+        if connection.vhost and not 0 < connection.heartbeat < SHORT_HEARTBEAT_S:
+            self._short_heartbeats.discard(client)
+            self._long_heartbeats.add(client)
+        self.dirty.add(client)
+        client.tick()
+        return 1
 
     def is_congested(self, consumer: Consumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full."""

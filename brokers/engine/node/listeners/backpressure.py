@@ -16,12 +16,12 @@ from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.node.queues.targets import Gather
+from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.engine.node.alarms import Alarms
-    from brokers.engine.node.cluster.directory import Directory
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 CHECK_INTERVAL_S = 0.1
 STALLED_AFTER_S = 0.5
@@ -54,15 +54,10 @@ class QueueBackpressure:
     """Throttles the publishers of stalled queues."""
 
     def __init__(
-        self,
-        scheduler: Scheduler,
-        directory: Directory,
-        queues: Queues,
-        alarms: Alarms,
-        connections: Mapping[Connection, str],
+        self, cluster: ClusterLayer, queues: Queues, alarms: Alarms, connections: Mapping[Connection, str]
     ) -> None:
-        self._scheduler = scheduler
-        self._directory = directory
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
         self._queues = queues
         self._alarms = alarms
         self._connections = connections
@@ -71,6 +66,7 @@ class QueueBackpressure:
         self._restricted: set[Connection] = set()
         self._leaderless_bytes = 0
         self._check_at = 0.0
+        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.tick)
 
     @property
     def exempt_bytes(self) -> int:

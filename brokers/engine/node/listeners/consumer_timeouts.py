@@ -8,56 +8,49 @@ import logging
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.unacked import DEFAULT_ACK_TIMEOUT_MS
 from brokers.engine.core.session.stream import OFFSET_ARGUMENT
+from brokers.engine.node.scheduler import Phase, RecurringCheck, Scheduler
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.engine.node.listeners.amqp import ClientSockets
+    from brokers.engine.node.listeners.amqp import AmqpSocket, ClientSockets
     from brokers.engine.node.queues.manager import Queues
 
-MAX_CHECK_INTERVAL_S = 15.0
-"""Channels are checked at this interval, or at a quarter of the shortest timeout if that is less."""
+CHECK_INTERVAL_S = 1.0
+"""A channel is closed up to two intervals late: one check notices its oldest delivery, and a later one its age."""
+MAX_CHECKS_PER_TICK = 1000
+"""Maximum number of connections plus channels. The channels of one connection are checked together."""
 
 _log = logging.getLogger(__name__)
 
 
 class AckTimeouts:
-    """Periodically checks all channels of a node for overdue acknowledgements."""
+    """Checks the channels of each connection for overdue acknowledgements."""
 
-    def __init__(self, queues: Queues, sockets: ClientSockets) -> None:
+    def __init__(self, scheduler: Scheduler, queues: Queues, sockets: ClientSockets) -> None:
+        self._now = scheduler.now
         self._queues = queues
-        self._sockets = sockets
         self._default_timeout_ms = env.MQ_CONSUMER_TIMEOUT
-        self._next_check_at = 0.0
-        self._max_interval_s = self._interval_s = min(
-            MAX_CHECK_INTERVAL_S, (self._default_timeout_ms or DEFAULT_ACK_TIMEOUT_MS) / 4000
+        sockets.checks.append(
+            RecurringCheck(scheduler, Phase.CLIENTS, self._check, CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK)
         )
 
-    def check(self, now: float) -> None:
-        """Close the channels whose oldest delivery is overdue, if a check is due."""
-        if now < self._next_check_at:
-            return
-        self._interval_s = self._max_interval_s
-        for connection in tuple(self._sockets.by_connection):
-            if connection.is_closed:
-                continue
-            for channel in tuple(connection.channels.values()):
-                error = channel.ack_timeout.check(channel, now, self._timeout_ms)
-                if error is not None:
-                    _log.warning("channel %d of %s closed: %s", channel.number, connection.peer, error)
-                    channel.fail(error)
-        self._next_check_at = now + self._interval_s
+    def _check(self, client: AmqpSocket) -> int:
+        """Close the connection's channels whose oldest delivery is overdue. Return the cost of the check."""
+        connection, now = client.connection, self._now()
+        channels = () if connection.is_closed else tuple(connection.channels.values())
+        for channel in channels:
+            error = channel.ack_timeout.check(channel, now, self._enforced_timeout_ms)
+            if error is not None:
+                _log.warning("channel %d of %s closed: %s", channel.number, connection.peer, error)
+                channel.fail(error)
+        return 1 + len(channels)
 
-    def _timeout_ms(self, consumer: Consumer) -> int | None:
-        """Return the consumer's timeout, and shorten the check interval to match it."""
-        timeout_ms = self.timeout_of(consumer)
-        if timeout_ms is not None:
-            self._interval_s = min(self._interval_s, timeout_ms / 4000)
+    def _enforced_timeout_ms(self, consumer: Consumer) -> int | None:
         link = getattr(consumer, "queue", None)
         if link is not None and self._queues.has_outdated_settings(link.group):
             return None  # A timeout counts toward the delivery limit.
-        return timeout_ms
+        return self.timeout_of(consumer)
 
     def timeout_of(self, consumer: Consumer) -> int | None:
         """Return the timeout from the consumer's arguments, else the queue's settings, else the node's."""

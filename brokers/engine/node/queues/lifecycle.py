@@ -7,52 +7,42 @@ from functools import partial
 
 from brokers.engine.core.metadata import events
 from brokers.engine.core.metadata.policies import effective_policy, merge_policies
-from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.node.cluster.directory import Directory
+from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.node.cluster.membership import Memberships
-from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node.listeners.amqp import ClientSockets
-from brokers.engine.node.listeners.broker import NodeBroker
-from brokers.engine.node.local_node import LocalNode
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.queues.dead_letters import DeadLettering
 from brokers.engine.node.queues.delays import Delays
-from brokers.engine.node.queues.manager import Queues
 from brokers.engine.node.queues.replica_store import ReplicaStore
-from brokers.engine.node.scheduler import Scheduler
+from brokers.engine.node.scheduler import Phase
 
 
 class QueueLifecycle:
-    """Reacts to metadata events about queues, and to queues that close or fail."""
+    """Reacts to metadata events about queues, and to queues that close or fail. Implements ``QueueObserver``."""
 
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        queues: Queues,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
         replica_store: ReplicaStore,
         delays: Delays,
         dead_letters: DeadLettering,
         memberships: Memberships,
-        broker: NodeBroker,
-        sockets: ClientSockets,
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
-        self._queues = queues
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._queues = messaging.queues
         self._replica_store = replica_store
         self._delays = delays
         self._dead_letters = dead_letters
         self._memberships = memberships
-        self._broker = broker
-        self._sockets = sockets
+        self._broker = messaging.broker
+        self._sockets = messaging.sockets
+        cluster.scheduler.on_tick(Phase.QUEUES, self.close_crashed)
 
     def queue_created(self, info: QueueInfo) -> None:
         if info.type == DELAY_QUEUE:
@@ -100,6 +90,10 @@ class QueueLifecycle:
                 continue
             if self._queues.fences.is_unavailable(info, self._directory.live_nodes()):
                 self._sockets.cancel_consumers(link.on_queue_closed(crashed=True))
+
+    def on_dead_letters(self, leader: QueueLeader) -> None:
+        """Publish the dead letters of a queue that this node leads."""
+        self._dead_letters.send(leader)
 
     def on_link_lost(self, group: int) -> None:
         """Disconnect the vhost's local clients, because an error has corrupted a queue's consumer state."""

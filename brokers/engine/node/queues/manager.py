@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from time import monotonic
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from brokers.engine.control.rows import LeaderChange
 from brokers.engine.core.amqp.consumer import Consumer
@@ -34,7 +34,7 @@ from brokers.engine.core.session.expiry_and_limits import NEVER
 from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.core.session.link import PublishBacklog, QueueLink
 from brokers.engine.core.session.recorder import encode_consumer_identity
-from brokers.engine.node.cluster.peers import DELIVERY, SESSION, Peers
+from brokers.engine.node.cluster.peers import DELIVERY, SESSION
 from brokers.engine.node.queues.fences import Fences, Guard, contain
 from brokers.engine.node.queues.record import PolicyNames, QueueRecord
 from brokers.engine.node.queues.replicas import (
@@ -45,16 +45,11 @@ from brokers.engine.node.queues.replicas import (
     TransientReplica,
 )
 from brokers.engine.node.queues.targets import Gather
+from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.clocks import SteadyClock
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.listeners.revocation import Revocation
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.scheduler import Scheduler
 
 TIME_SLICE_S = 0.005
 """Time limit for each kind of work per loop iteration, because one message may be routed to thousands of queues."""
@@ -65,37 +60,41 @@ _log = logging.getLogger(__name__)
 Item = TypeVar("Item")
 
 
+class QueueObserver(Protocol):
+    """Handles the events of a queue that affect other queues, the metadata or the clients."""
+
+    def on_dead_letters(self, leader: QueueLeader) -> None: ...
+
+    def on_last_consumer_gone(self, group: int) -> None: ...
+
+    def on_closed(self, group: int, reason: Reason) -> None: ...
+
+    def on_link_lost(self, group: int) -> None: ...
+
+
 class Queues:
     """Holds this node's queue replicas, and routes messages between clients and queue leaders."""
 
+    observer: QueueObserver
+    """Set before the first queue is added. It depends on this object, so it cannot be an argument."""
+
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        clock: SteadyClock,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        lease: TopologyLease,
+        cluster: ClusterLayer,
         revocation: Revocation,
         memory: MemoryBudget,
         *,
         is_congested: Callable[[Consumer], bool],
         unreachable_nodes: Callable[[], set[int]],
-        on_dead_letters: Callable[[QueueLeader], None],
-        on_last_consumer_gone: Callable[[int], None],
-        on_closed: Callable[[int, Reason], None],
-        on_link_lost: Callable[[int], None],
     ) -> None:
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._clock = clock
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._lease = lease
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._clock = cluster.clock
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
         self._revocation = revocation
         self.clock = self._clock.now
         self.memory = memory
@@ -113,11 +112,6 @@ class Queues:
         self._wake = self._scheduler.wake
         self._is_congested = is_congested
         self._unreachable_nodes = unreachable_nodes
-        self._on_last_consumer_gone = on_last_consumer_gone
-        self._on_closed = on_closed
-        self._on_link_lost = on_link_lost
-        self._on_dead_letters = on_dead_letters
-        """Publishes the dead letters of a queue that this node leads."""
         self.stale_stats: set[int] = set()
         """Queues, led by this node now or until recently, whose statistics may have changed.
 
@@ -158,6 +152,17 @@ class Queues:
         """Groups whose local leader waits for nodes to report the unacked messages of their consumers."""
         self._throttled_by_peer: dict[int, set[int]] = {}
         """The local groups that have more to deliver, by backlogged peer."""
+        cluster.scheduler.add_work_source(self.has_work)
+        cluster.scheduler.on_tick(
+            Phase.QUEUES,
+            self.send_deferred_hellos,
+            self.resume_suspended,
+            self.resume_throttled,
+            self.give_up_on_silent_nodes,
+            self.release_acks,
+            self.fire_timers,
+            self.resume_deliveries,
+        )
 
     def leader_of(self, group: int) -> int:
         """Return the node of the queue's latest leader that announced itself, or 0. It may be unreachable."""
@@ -662,9 +667,8 @@ class Queues:
             if link.has_unsent_batches:
                 self.schedule_flush(link)
 
-    @property
     def has_work(self) -> bool:
-        """True if ``turn`` or ``flush_links`` has something to do."""
+        """Return whether ``turn`` or ``flush_links`` has something to do."""
         return bool(self._inbox or self._dirty_replicas or self._dirty_links or self._is_loopback_busy)
 
     def dispatch_local(self) -> None:
@@ -715,7 +719,7 @@ class Queues:
             if not self.can_route():
                 self._awaiting_metadata.add(replica.group)
             elif leader.leadership.is_confirmed:
-                self._on_dead_letters(leader)
+                self.observer.on_dead_letters(leader)
                 has_more |= leader.limits.has_dead_letters
         return has_more
 
@@ -750,10 +754,10 @@ class Queues:
             self.send(node, message)
         if leader.last_consumer_left:
             leader.last_consumer_left = False
-            self._on_last_consumer_gone(replica.group)
+            self.observer.on_last_consumer_gone(replica.group)
         if leader.delete_reason:
             reason, leader.delete_reason = leader.delete_reason, ""
-            self._on_closed(replica.group, Reason(reason))
+            self.observer.on_closed(replica.group, Reason(reason))
         if (due := leader.due) < NEVER and due < (record := self._records[replica.group]).next_due:
             record.next_due = due
             heappush(self._timers, (due, replica.group))
@@ -823,7 +827,7 @@ class Queues:
             error,
             exc_info=error,
         )
-        self._on_link_lost(group)
+        self.observer.on_link_lost(group)
 
     def _suspend(self, replica: QueueReplica) -> None:
         # Leadership is being transferred or is lost. The links resend their state to the next leader, which

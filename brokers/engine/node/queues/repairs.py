@@ -34,17 +34,14 @@ from brokers.engine.core.queue.salvage import (
     unsettled_in_entry,
 )
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry, UnreadableRecord
-from brokers.engine.node.cluster.rpc import DELAYED, QUEUE, Api, Calls
+from brokers.engine.node.cluster.rpc import DELAYED, QUEUE, Api
+from brokers.engine.node.scheduler import Phase
 from brokers.engine.storage.groups import Fault
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
     from brokers.engine.node.cluster.snapshots import Snapshots
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 RETRY_INTERVAL_S = 1.0
 RETRY_BACKOFF_FACTOR = 4
@@ -103,24 +100,14 @@ def _describe_messages(records: list[LostRecord]) -> str:
 class Repairs(Api):
     """Repairs this node's damaged records in rounds, and supplies copies to other nodes."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
-        calls: Calls,
-        queues: Queues,
-        snapshots: Snapshots,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._replication = replication
-        self._log = replication.log
-        self._calls = calls
+    def __init__(self, cluster: ClusterLayer, queues: Queues, snapshots: Snapshots) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._log = cluster.replication.log
+        self._calls = cluster.calls
         self._queues = queues
         self._snapshots = snapshots
         self._round_lock = asyncio.Lock()
@@ -137,6 +124,7 @@ class Repairs(Api):
         """For each lost entry that holds only history, the applied index at which that was first true."""
         self.heads: dict[Fault, bytes] = {}
         """The records that no local copy repairs, with the known start of their payloads."""
+        cluster.scheduler.on_tick(Phase.MAINTENANCE, self.tick)
 
     @property
     def data_loss(self) -> dict[str, str]:

@@ -7,17 +7,16 @@ from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.multi import empty_image
 from brokers.engine.core.raft.records import GroupImage
 from brokers.engine.core.raft.types import Membership
-from brokers.engine.node.cluster.replication import Replication
+from brokers.engine.node.layers import ClusterLayer
 from brokers.engine.node.queues.manager import Queues
-from brokers.engine.node.scheduler import Scheduler
 
 
 class ReplicaStore:
     """Creates and deletes a queue replica's state machine and its Raft group together."""
 
-    def __init__(self, scheduler: Scheduler, replication: Replication, queues: Queues) -> None:
-        self._scheduler = scheduler
-        self._replication = replication
+    def __init__(self, cluster: ClusterLayer, queues: Queues) -> None:
+        self._scheduler = cluster.scheduler
+        self._replication = cluster.replication
         self._queues = queues
 
     def drop_replica(self, group: int) -> None:

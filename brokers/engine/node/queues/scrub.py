@@ -20,19 +20,14 @@ from brokers.engine.control.protocol import ControlError, conflict, not_found, t
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue.entries import encode_watermark
 from brokers.engine.core.queue.state import QueueState
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.rpc import Api
 from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.cluster.membership import Memberships
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replica_store import ReplicaStore
-    from brokers.engine.node.scheduler import Scheduler
 
 HASH_VERSION = 1
 """Nodes compare hashes only if this matches. Increment it with every change to ``replicated_state``."""
@@ -120,25 +115,15 @@ class Scrub(Api):
     """Compares the replicas of the queues that this node leads, and answers other leaders' requests."""
 
     def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        calls: Calls,
-        queues: Queues,
-        replica_store: ReplicaStore,
-        memberships: Memberships,
+        self, cluster: ClusterLayer, queues: Queues, replica_store: ReplicaStore, memberships: Memberships
     ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._scheduler = scheduler
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._calls = calls
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._calls = cluster.calls
         self._queues = queues
         self._replica_store = replica_store
         self._memberships = memberships

@@ -12,14 +12,10 @@ from typing import TYPE_CHECKING
 from brokers.engine.control.params import Params, number, numbers
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.rpc import Api
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.peers import Peers
-    from brokers.engine.node.cluster.replication import Replication
-    from brokers.engine.node.local_node import LocalNode
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replica_store import ReplicaStore
 
@@ -31,23 +27,13 @@ _log = logging.getLogger(__name__)
 class SurplusReplicas(Api):
     """Drops this node's replicas of deleted or moved queues, and confirms such removals to other nodes."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        local: LocalNode,
-        directory: Directory,
-        peers: Peers,
-        replication: Replication,
-        calls: Calls,
-        queues: Queues,
-        replica_store: ReplicaStore,
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._directory = directory
-        self._peers = peers
-        self._replication = replication
-        self._calls = calls
+    def __init__(self, cluster: ClusterLayer, queues: Queues, replica_store: ReplicaStore) -> None:
+        super().__init__(cluster.metadata)
+        self._local = cluster.local
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._calls = cluster.calls
         self._queues = queues
         self._replica_store = replica_store
 

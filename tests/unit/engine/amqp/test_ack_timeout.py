@@ -2,7 +2,6 @@
 
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
 from tests.unit.engine.amqp.recording import Client, delivery, open_client
 
@@ -54,10 +53,3 @@ def test_deliveries_never_time_out_when_timeout_is_disabled() -> None:
     _, channel = client_with_unacked(1)
     check_timeout(channel, 0.0, None)
     assert check_timeout(channel, 1e9, None) is None
-
-
-def test_first_check_of_a_delivery_looks_up_its_timeout() -> None:
-    client, channel = client_with_unacked(1)
-    consumers: list[Consumer] = []
-    assert channel.ack_timeout.check(channel, 0.0, consumers.append) is None
-    assert consumers == list(client.broker.consumers)

@@ -4,13 +4,27 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from dataclasses import fields
 from types import SimpleNamespace
 from typing import TypeVar
+
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
+
+LAYERS = {"cluster": ClusterLayer, "messaging": MessagingLayer}
 
 Component = TypeVar("Component")
 
 
 def assemble(component: Callable[..., Component], **collaborators: object) -> Component:
-    """Construct ``component`` from ``collaborators``. An omitted one has no attributes, so using it fails."""
-    unused = {name: SimpleNamespace() for name in inspect.signature(component).parameters}
-    return component(**(unused | collaborators))
+    """Construct ``component`` from ``collaborators``, which also supply the parts of its layers.
+
+    An omitted one has no attributes, so using it fails. The default scheduler never runs the registered work.
+    """
+    collaborators.setdefault("scheduler", SimpleNamespace(on_tick=lambda phase, *callbacks: None))
+
+    def argument(name: str) -> object:
+        if name in LAYERS:
+            return SimpleNamespace(**{part.name: argument(part.name) for part in fields(LAYERS[name])})
+        return collaborators.get(name, SimpleNamespace())
+
+    return component(**{name: argument(name) for name in inspect.signature(component).parameters})

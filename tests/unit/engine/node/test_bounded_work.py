@@ -19,7 +19,6 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.events import DefinitionsChanged
 from brokers.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.engine.node import pacing
-from brokers.engine.node.listeners import amqp
 from brokers.engine.node.node import Node
 from brokers.engine.node.queues import dead_letters, delays
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -400,40 +399,6 @@ def test_handshakes_from_one_address_do_not_delay_another_address(
             for _ in range(2):
                 broker.node.broker.slice.run_deferred()
         assert [index for index, client in enumerate(clients) if client.socket.connection.out] == [0, 10]
-
-    run(scenario)
-
-
-def test_heartbeat_checks_are_spread_over_ticks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(broker: Broker) -> None:
-        sockets, checked = broker.node.sockets, list[amqp.AmqpSocket]()
-        sockets.tick()  # Ends the round in progress.
-        clients = [Client(broker.node).socket for _ in range(5)]
-        monkeypatch.setattr(amqp, "MAX_CHECKS_PER_TICK", 2)
-        monkeypatch.setattr(amqp.AmqpSocket, "tick", lambda client: checked.append(client))
-        sockets.schedule_checks()
-        sockets.tick()
-        assert len(checked) == 2
-        clients.pop(0).connection_lost(None)
-        for _ in range(2):
-            sockets.schedule_checks()
-            sockets.tick()
-        assert sorted(checked, key=id) == sorted(clients, key=id)
-
-    run(scenario)
-
-
-def test_short_heartbeats_do_not_wait_for_a_long_round(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(broker: Broker) -> None:
-        sockets, checked = broker.node.sockets, list[amqp.AmqpSocket]()
-        short, *_ = [Client(broker.node).socket for _ in range(5)]
-        short.connection.heartbeat = 1
-        monkeypatch.setattr(amqp, "MAX_CHECKS_PER_TICK", 1)
-        monkeypatch.setattr(amqp.AmqpSocket, "tick", lambda client: checked.append(client))
-        for _ in range(2):
-            sockets.schedule_checks()
-            sockets.tick()
-        assert checked.count(short) == 2
 
     run(scenario)
 

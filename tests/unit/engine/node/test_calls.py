@@ -27,7 +27,7 @@ def test_call_fails_immediately_when_the_peer_is_down(
         monkeypatch.setattr(node.peers, "send", lambda *frame: True)
         pending_call = asyncio.create_task(node.calls.call_node(2, "ping", {}))
         await asyncio.sleep(0)
-        node.dispatcher.on_peer_down(2)
+        node.peers.handler.on_peer_down(2)
         with pytest.raises(ControlError, match="node2 was lost before it answered"):
             await pending_call
         await node.stop()

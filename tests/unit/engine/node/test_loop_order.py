@@ -145,7 +145,7 @@ def test_deleted_queue_leaves_no_reference_cycles(tmp_path: Path) -> None:
         try:
             node.queues.remove(info, Reason.DELETED)
             await asyncio.sleep(0)
-            while node.queues.has_work:
+            while node.queues.has_work():
                 await asyncio.sleep(0)
             assert leader() is None
         finally:

@@ -41,12 +41,16 @@ class LinkEnd:
             lambda: (1, 0),
             lambda: self.format,
             on_peer_record=lambda node, boot, position: None,
-            on_up=lambda node, boot: self.linked.set(),
-            on_down=lambda node: self.linked.clear(),
-            on_frame=self._on_frame,
         )
+        self.peers.handler = self
 
-    def _on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
+    def on_peer_up(self, node: int, boot: int) -> None:
+        self.linked.set()
+
+    def on_peer_down(self, node: int) -> None:
+        self.linked.clear()
+
+    def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         self.frames.append((channel, len(frame + rest)))
         self.frame_received.set()
 

@@ -1,0 +1,145 @@
+"""The scheduler and the checks of connections, on virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from brokers.engine.core.amqp import methods as m
+from brokers.engine.node.listeners import amqp, consumer_timeouts
+from brokers.engine.node.scheduler import TICK_S, Phase, RecurringCheck, Scheduler
+from tests.unit.engine.amqp.recording import publish
+from tests.unit.engine.node.test_bounded_work import Broker, Run, run
+
+__all__ = ["run"]
+
+
+class VirtualScheduler(Scheduler):
+    """A scheduler whose time advances only in ``ticks``."""
+
+    def __init__(self) -> None:
+        self.time = 0.0
+        self.fake_loop = Mock(time=lambda: self.time)
+        super().__init__(self.fake_loop, lambda: None)
+
+    def ticks(self, seconds: float) -> Iterator[float]:
+        """Run the ticks of the next ``seconds``, and yield the time after each."""
+        for _ in range(round(seconds / TICK_S)):
+            self.time += TICK_S
+            self.tick(self.time)
+            yield self.time
+
+    def advance(self, seconds: float) -> None:
+        list(self.ticks(seconds))
+
+
+def fake_socket(heartbeat: int, channels: int = 0) -> Any:
+    channel = Mock(**{"ack_timeout.check.return_value": None})
+    connection = Mock(
+        vhost="/", heartbeat=heartbeat, is_closed=False, channels=dict.fromkeys(range(channels), channel)
+    )
+    return Mock(connection=connection)
+
+
+def test_tick_runs_phases_in_order_and_slow_checks_twice_a_second() -> None:
+    scheduler, calls = VirtualScheduler(), list[str]()
+    scheduler.on_tick(Phase.SLOW_CHECKS, lambda: calls.append("slow"))
+    scheduler.on_tick(Phase.QUEUES, lambda: calls.append("first"), lambda: calls.append("second"))
+    scheduler.on_tick(Phase.LEASE, lambda: calls.append("lease"))
+    scheduler.advance(1.1)
+    assert calls[:4] == ["lease", "first", "second", "lease"]
+    assert (calls.count("lease"), calls.count("slow")) == (55, 2)
+
+
+@pytest.mark.parametrize("has_work", [False, True])
+def test_another_turn_follows_only_if_a_source_has_work(has_work: bool) -> None:
+    scheduler = VirtualScheduler()
+    scheduler.add_work_source(lambda: False)
+    scheduler.add_work_source(lambda: has_work)
+    scheduler.wake()
+    scheduler.wake()
+    scheduler.end_turn()
+    assert scheduler.fake_loop.call_soon.call_count == 1 + has_work
+
+
+def test_item_is_checked_at_its_own_deadline_until_it_is_discarded() -> None:
+    scheduler, checked_at = VirtualScheduler(), list[float]()
+
+    def check(item: str) -> int:
+        checked_at.append(scheduler.time)
+        if len(checked_at) == 2:
+            recurring.discard(item)
+        return 1
+
+    recurring = RecurringCheck(scheduler, Phase.CLIENTS, check, 1.0, 10)
+    scheduler.advance(0.3)
+    recurring.add("item")
+    scheduler.advance(5)
+    assert checked_at == pytest.approx([1.3, 2.3], abs=2.5 * TICK_S)
+
+
+def test_heartbeat_checks_are_spread_over_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(amqp, "MAX_CHECKS_PER_TICK", 2)
+    scheduler = VirtualScheduler()
+    sockets = amqp.ClientSockets(scheduler)
+    clients = [fake_socket(heartbeat=60) for _ in range(5)]
+    for client in clients:
+        sockets.add(client)
+    totals = [sum(client.tick.call_count for client in clients) for _ in scheduler.ticks(0.8)]
+    assert [after - before for before, after in pairwise(totals) if after > before] == [2, 2, 1]
+    sockets.remove(clients[0])
+    scheduler.advance(0.5)
+    assert [client.tick.call_count for client in clients] == [1, 2, 2, 2, 2]
+
+
+def test_short_heartbeats_do_not_wait_for_the_other_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(amqp, "MAX_CHECKS_PER_TICK", 1)
+    scheduler = VirtualScheduler()
+    sockets = amqp.ClientSockets(scheduler)
+    for _ in range(100):
+        sockets.add(fake_socket(heartbeat=60))
+    scheduler.advance(3)
+    sockets.add(short := fake_socket(heartbeat=1))
+    scheduler.advance(2.2)
+    assert short.tick.call_count == 4
+
+
+def test_consumer_timeout_checks_are_bounded_by_channels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consumer_timeouts, "MAX_CHECKS_PER_TICK", 10)
+    scheduler = VirtualScheduler()
+    sockets = amqp.ClientSockets(scheduler)
+    consumer_timeouts.AckTimeouts(scheduler, Mock(), sockets)
+    clients = [fake_socket(heartbeat=60, channels=4) for _ in range(5)]
+    for client in clients:
+        sockets.add(client)
+    checks = [client.connection.channels[0].ack_timeout.check for client in clients]
+    totals = [sum(check.call_count for check in checks) for _ in scheduler.ticks(1.5)]
+    assert [after - before for before, after in pairwise(totals) if after > before] == [8, 8, 4]
+
+
+def test_consumer_timeout_is_at_most_two_checks_late(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        scheduler = VirtualScheduler()
+        sockets = amqp.ClientSockets(scheduler)
+        consumer_timeouts.AckTimeouts(scheduler, broker.node.queues, sockets)
+        sockets.add(client.socket)
+        scheduler.advance(0.1)
+        await client.call(
+            m.QueueDeclare("q", durable=True, arguments={"x-consumer-timeout": 5000}),
+            m.BasicConsume("q", "tag"),
+        )
+        client.send(publish(1))
+        await client.expect(m.BasicDeliver)
+        channel = client.socket.connection.channels[1]
+        scheduler.advance(5)
+        assert channel.unacked
+        scheduler.advance(2 * (consumer_timeouts.CHECK_INTERVAL_S + TICK_S))
+        assert not channel.unacked
+        assert (await client.expect(m.ChannelClose)).reply_code == 406
+
+    run(scenario)
