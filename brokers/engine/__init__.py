@@ -1,7 +1,7 @@
 """The embedded broker. It can be imported and run without Django.
 
-``core`` contains the pure state machines, ``storage`` the on-disk log, ``node`` the broker process, ``control``
-the protocol of the control API, and ``management`` its handlers.
+``core`` contains the pure state machines, ``storage`` the on-disk log, ``node`` the components of a node,
+``control`` the protocol of the control API, and ``management`` its handlers. ``node_process`` assembles them.
 
 Terms used throughout the package:
 

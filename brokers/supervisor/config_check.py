@@ -18,7 +18,8 @@ from brokers.engine.config import (
     ConfigError,
     NodeConfig,
 )
-from brokers.engine.node.cluster.provisioning import DefaultAccess, check_definitions, read_definitions
+from brokers.engine.management.dry_run import check_definitions
+from brokers.engine.node.cluster.provisioning import DefaultAccess, read_definitions
 from brokers.engine.node.listeners.amqp import ListenerConfig
 from brokers.engine.node.listeners.tls import TlsCertificates
 from brokers.engine.rabbitmq_conf.supported import RULES

@@ -33,7 +33,7 @@ from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.log_files import log_dir
-from brokers.engine.management.forced_recovery import (
+from brokers.engine.node.cluster.survivors import (
     Survivor,
     has_majority,
     most_complete,

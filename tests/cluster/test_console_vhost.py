@@ -15,7 +15,7 @@ from brokers.engine.control.definitions import SECTIONS
 from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.engine.management.internal_vhost import PLACEMENT_METHODS
+from brokers.engine.node.cluster.internal_vhost import PLACEMENT_METHODS
 from tests.cluster.clients import channel_on, connect
 from tests.cluster.harness import Cluster
 

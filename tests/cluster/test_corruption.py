@@ -16,7 +16,7 @@ from brokers.engine.config import ClusterConfig
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.types import Membership
-from brokers.engine.node.node import Node
+from brokers.engine.node_process import Node
 from brokers.engine.storage import format as fmt
 from tests.bench.rawclient import RawClient
 from tests.cluster.clients import channel_on, count, get

@@ -16,7 +16,7 @@ Conventions
 - A method without a documented result returns ``{}``.
 - Common errors are ``bad-params``, ``not-found``, ``conflict`` (with RabbitMQ's text) and ``no-quorum``.
 - Listings omit the virtual host ``amq.console``, and calls that address it are rejected
-  (``management/internal_vhost.py``).
+  (``node/cluster/internal_vhost.py``).
 
 Damaged disks
 -------------

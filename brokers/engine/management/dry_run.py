@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Any
+
 from brokers.engine.control import protocol
 from brokers.engine.control.params import Params, flag, table
 from brokers.engine.control.protocol import ControlError
@@ -12,11 +15,14 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.handlers import decide
 from brokers.engine.core.metadata.handlers.decision import Commit, Context, QueueRequest
 from brokers.engine.core.metadata.state_machine import Metadata
+from brokers.engine.core.metadata.topology import NodeInfo
 from brokers.engine.management.admin import DefinitionsApi
 from brokers.engine.management.definitions_import import import_definitions
-from brokers.engine.management.internal_vhost import check_call
 from brokers.engine.management.traffic_control import parse_pause
+from brokers.engine.node.cluster.internal_vhost import check_call
+from brokers.engine.node.cluster.provisioning import DefaultAccess, Warn, import_document
 from brokers.engine.node.cluster.rpc import to_control_error
+from brokers.environment import env
 
 
 class DryRun(DefinitionsApi):
@@ -84,3 +90,16 @@ class DryRun(DefinitionsApi):
         if isinstance(decision, AmqpError):
             raise to_control_error(decision)
         return decision
+
+
+async def check_definitions(documents: dict[Path, dict[str, Any]], warn: Warn, *, has_cluster: bool) -> None:
+    """Import ``documents`` into a new cluster in memory. Raise ``ConfigError`` if they would stop startup.
+
+    With ``has_cluster``, a reference to an object that they do not define only gets a warning.
+    """
+    bootstrap = DefaultAccess.from_environment().bootstrap_command("dry-run", [NodeInfo(1, "node1", {})])
+    dry_run = DryRun(bootstrap, env.MQ_DEFAULT_QUEUE_TYPE, has_other_definitions=has_cluster)
+    for path, document in documents.items():
+        await import_document(dry_run.call, path, document, warn)
+    for reason in dict.fromkeys(dry_run.missing):
+        warn(f"the definitions refer to an object that must already exist in the cluster: {reason}")

@@ -15,11 +15,11 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.placement import LeaderTransfer, improve_spread
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, NodeInfo, QueueInfo
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.management.forced_recovery import has_majority, most_complete, survivors_by_group
 from brokers.engine.management.node_stats import UsageMeter
 from brokers.engine.node.cluster.balancer import Balancer
 from brokers.engine.node.cluster.draining import Draining
 from brokers.engine.node.cluster.rpc import Api, Committer, queue_from_params
+from brokers.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
 
 if TYPE_CHECKING:
     from brokers.engine.node.cluster.machines import Machines

@@ -21,7 +21,7 @@ from brokers.engine import rabbitmq_conf, secret_files
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.engine.files import raise_open_file_limit
 from brokers.engine.json_log import create_formatter
-from brokers.engine.node.node import Node
+from brokers.engine.node_process import Node
 from brokers.engine.safe_log import RateLimit
 from brokers.engine.storage.errors import StorageError
 from brokers.environment import env

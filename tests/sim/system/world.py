@@ -20,8 +20,8 @@ from tests.sim.system.traffic import Traffic, Violation
 if TYPE_CHECKING:
     from brokers.engine.core.raft.records import Snapshot
     from brokers.engine.management.api import NodeApi
-    from brokers.engine.node.node import Node
     from brokers.engine.node.queues.replicas import QueueReplica
+    from brokers.engine.node_process import Node
 
 PORT = 10_000
 MAX_IDLE_LOG_BYTES = 4 << 20
@@ -125,7 +125,7 @@ class World:
         self.loop.call_soon(self._boot, name, context=context)
 
     def _boot(self, name: str) -> None:
-        from brokers.engine.node.node import Node
+        from brokers.engine.node_process import Node
         from brokers.engine.storage.errors import LogFull
 
         try:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ClusterConfig
-from brokers.engine.management.forced_recovery import Survivor
+from brokers.engine.node.cluster.survivors import Survivor
 from brokers.supervisor.forced_recovery import ForcedRecovery
 
 

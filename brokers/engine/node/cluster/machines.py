@@ -34,7 +34,6 @@ from brokers.engine.core.metadata.placement import group_size, improve_spread, r
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.credentials import Credential
 from brokers.engine.hosts import host_and_port
-from brokers.engine.management.forced_recovery import has_majority, most_complete, survivors_by_group
 from brokers.engine.node.cluster.admissions import (
     addressable_nodes,
     find_admitted,
@@ -45,6 +44,7 @@ from brokers.engine.node.cluster.admissions import (
 from brokers.engine.node.cluster.discovery import record_removals
 from brokers.engine.node.cluster.peers import JSON
 from brokers.engine.node.cluster.rpc import Api, Committer
+from brokers.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
 from brokers.engine.node_names import name_for_host, numbered_name
 from brokers.environment import MAX_NODES, ZONE_PATTERN
 

@@ -24,7 +24,6 @@ from brokers.engine.core.metadata.passwords import SALT_BYTES, hash_password
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, NodeInfo, Permission
 from brokers.engine.core.routing.patterns import check_pattern
 from brokers.engine.files import write_atomically
-from brokers.engine.management.dry_run import DryRun
 from brokers.engine.node.local_node import LocalNode
 from brokers.environment import env
 
@@ -108,19 +107,6 @@ def read_definitions() -> dict[Path, dict[str, Any]]:
     return documents
 
 
-async def check_definitions(documents: dict[Path, dict[str, Any]], warn: Warn, *, has_cluster: bool) -> None:
-    """Import ``documents`` into a new cluster in memory. Raise ``ConfigError`` if they would stop startup.
-
-    With ``has_cluster``, a reference to an object that they do not define only gets a warning.
-    """
-    bootstrap = DefaultAccess.from_environment().bootstrap_command("dry-run", [NodeInfo(1, "node1", {})])
-    dry_run = DryRun(bootstrap, env.MQ_DEFAULT_QUEUE_TYPE, has_other_definitions=has_cluster)
-    for path, document in documents.items():
-        await _import(dry_run.call, path, document, warn)
-    for reason in dict.fromkeys(dry_run.missing):
-        warn(f"the definitions refer to an object that must already exist in the cluster: {reason}")
-
-
 class StartupDefinitions:
     """Imports ``MQ_DEFINITIONS``. The nodes of a machine take turns, and record the last import in a file."""
 
@@ -146,7 +132,7 @@ class StartupDefinitions:
                 _log.info("skipping the definitions, which have not changed since they were imported")
                 return
             for path, document in documents.items():
-                await _import(call, path, document, _log.warning)
+                await import_document(call, path, document, _log.warning)
                 _log.info("imported the definitions in %s", path)
             await asyncio.to_thread(
                 write_atomically, self._record_path, f"{digest} {self._local.boot}".encode()
@@ -192,7 +178,8 @@ def _is_optional(section: str, item: dict[str, Any]) -> bool:
             return section in _OPTIONAL_SECTIONS
 
 
-async def _import(call: Call, path: Path, document: dict[str, Any], warn: Warn) -> None:
+async def import_document(call: Call, path: Path, document: dict[str, Any], warn: Warn) -> None:
+    """Import the definitions that were read from ``path``. Raise ``ConfigError`` if a required item is rejected."""
     _remove_federation_keys(path, document, warn)
     while True:
         try:

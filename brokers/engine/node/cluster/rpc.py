@@ -34,7 +34,7 @@ from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.management.internal_vhost import check_call
+from brokers.engine.node.cluster.internal_vhost import check_call
 from brokers.engine.node.cluster.peers import JSON, Peers
 from brokers.engine.node.listeners.requests import OutcomeUnknownError, Request
 

@@ -758,8 +758,8 @@ class Queues:
         if leader.delete_reason:
             reason, leader.delete_reason = leader.delete_reason, ""
             self.observer.on_closed(replica.group, Reason(reason))
-        if (due := leader.due) < NEVER and due < (record := self._records[replica.group]).next_due:
-            record.next_due = due
+        if (due := leader.due) < NEVER and due < self._records[replica.group].next_due:
+            self._records[replica.group].next_due = due
             heappush(self._timers, (due, replica.group))
         if has_more:
             self.schedule_leader(replica)

@@ -19,8 +19,8 @@ from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.events import DefinitionsChanged
 from brokers.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.engine.node import pacing
-from brokers.engine.node.node import Node
 from brokers.engine.node.queues import dead_letters, delays
+from brokers.engine.node_process import Node
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish, split_frames
 from tests.unit.engine.node.test_queue_rows import node_with_queues

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ConfigError
-from brokers.engine.node.cluster.provisioning import check_definitions
+from brokers.engine.management.dry_run import check_definitions
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
 __all__ = ["run"]

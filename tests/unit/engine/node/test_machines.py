@@ -21,8 +21,8 @@ from brokers.engine.core.metadata.commands import Command
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.types import Membership
-from brokers.engine.management.forced_recovery import Survivor
 from brokers.engine.node.cluster.machines import INVITATION_TTL_S, Machines
+from brokers.engine.node.cluster.survivors import Survivor
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.node.support import assemble
 

@@ -16,7 +16,7 @@ from brokers.engine.config import ClusterConfig
 from brokers.engine.core.raft.messages import RequestVote, encode
 from brokers.engine.core.raft.records import HardState
 from brokers.engine.node.cluster.replication import PEER_GRACE_TICKS
-from brokers.engine.node.node import Node
+from brokers.engine.node_process import Node
 from brokers.engine.storage.catalog import LogSettings
 from brokers.engine.storage.lineage import FILE_NAME
 from brokers.engine.storage.sync_marker import ZERO_POSITION, Position

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from brokers.engine.config import ClusterConfig
-from brokers.engine.node.node import Node
+from brokers.engine.node_process import Node
 from tests.cluster.harness import free_base_port
 
 

@@ -34,6 +34,7 @@ from brokers.engine.management.clients import ClientRows, ClientsApi
 from brokers.engine.management.cluster_view import ClusterRows
 from brokers.engine.management.console_host import ConsoleFence, ConsoleHostApi
 from brokers.engine.management.dead_letter_survey import SurveyApi
+from brokers.engine.management.delayed_messages import DelayedApi
 from brokers.engine.management.exchange_traffic import TrafficApi
 from brokers.engine.management.forced_recovery import ForcedRecoveryApi
 from brokers.engine.management.history import HistoryApi
@@ -84,7 +85,7 @@ from brokers.engine.node.listeners.revocation import Revocation
 from brokers.engine.node.listeners.tunnel import TunnelHandshake
 from brokers.engine.node.local_node import Credentials, LocalNode
 from brokers.engine.node.queues.dead_letters import DeadLettering
-from brokers.engine.node.queues.delays import DelayedApi, Delays
+from brokers.engine.node.queues.delays import Delays
 from brokers.engine.node.queues.lifecycle import QueueLifecycle
 from brokers.engine.node.queues.manager import Queues
 from brokers.engine.node.queues.repairs import Repairs

@@ -1,0 +1,62 @@
+"""Decides from the surviving replicas of a Raft group whether it has a majority, and which replica is best."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+
+class Survivor(NamedTuple):
+    """A surviving replica of a Raft group."""
+
+    group: int
+    node: int
+    last_term: int
+    last: int
+    term: int
+    voters: tuple[int, ...]
+    damaged: bool
+    complete_until: int
+    """The replica has all messages confirmed before this Unix time in milliseconds. 0 if unknown."""
+    required_index: int = 0
+    """The replica votes only for candidates whose log reaches this index."""
+
+
+def survivors_by_group(answers: Iterable[Mapping[str, Any]]) -> dict[int, list[Survivor]]:
+    """Group the nodes' responses to ``survivors`` by Raft group."""
+    groups: dict[int, list[Survivor]] = {}
+    for answer in answers:
+        for row in answer["survivors"]:
+            survivor = Survivor(*row)
+            groups.setdefault(survivor.group, []).append(survivor)
+    return groups
+
+
+def most_complete(survivors: Collection[Survivor]) -> Survivor:
+    """Return the survivor with the most up-to-date log (Raft section 5.4.1).
+
+    It has every committed entry that any of the survivors has.
+    """
+    return max(
+        survivors,
+        key=lambda survivor: (survivor.last_term, survivor.last, not survivor.damaged, -survivor.node),
+    )
+
+
+def has_majority(survivors: Collection[Survivor]) -> bool:
+    """Return whether the group can elect a leader without intervention, and so has lost nothing."""
+    if not survivors:
+        return False
+    voters = most_complete(survivors).voters
+    return 2 * len(voting_nodes(survivors).intersection(voters)) > len(voters)
+
+
+def voting_nodes(survivors: Collection[Survivor]) -> set[int]:
+    """Return the nodes whose replicas would vote for the surviving replica with the most up-to-date log."""
+    return {
+        survivor.node
+        for survivor in survivors
+        if not survivor.damaged
+        and (survivor.last or survivor.voters)
+        and survivor.required_index <= most_complete(survivors).last
+    }
