@@ -326,7 +326,7 @@ class ForcedRecovery:
         self, before: Responses, lost: Mapping[str, int], report: Mapping[str, Any]
     ) -> None:
         for name in self._surviving_nodes.values():
-            await self._call(name, "shut_out", lost=lost, report=report)
+            await self._call(name, "declare_lost", lost=lost, report=report)
         for name in self._surviving_nodes.values():
             await self._call(name, "shutdown")
         await self._poll_nodes("start again", lambda name, response: response["boot"] != before[name]["boot"])
@@ -351,7 +351,7 @@ class ForcedRecovery:
             survivors = groups.get(group, [])
             node = self._surviving_nodes[most_complete(survivors).node] if survivors else self.local_nodes[0]
             term = forced[node, group] = max((survivor.term for survivor in survivors), default=0)
-            await self._call(node, "force_alone", group=group, term=term)
+            await self._call(node, "force_single_voter", group=group, term=term)
             for other in survivors:
                 if other.required_index > most_complete(survivors).last:
                     await self._call(self._surviving_nodes[other.node], "accept_loss", groups=[group])

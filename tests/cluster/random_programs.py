@@ -297,7 +297,7 @@ OPERATOR_CALLS: tuple[tuple[str, dict[str, st.SearchStrategy[Any]]], ...] = (
     ("dead_letter_groups", _QUEUE),
     ("redrive", {**_QUEUE, "run": st.just("r")}),
     ("discard", {**_QUEUE, "run": st.just("d")}),
-    ("came_back", {**_QUEUE, "run": st.just("r"), "from": _number}),
+    ("count_returned", {**_QUEUE, "run": st.just("r"), "from": _number}),
     ("replay_plan", {**_QUEUE, "first": _number}),
     ("trace", {"exchange": _SOURCE["source"], "headers": st.dictionaries(st.just("n"), _json)}),
     ("find_exchanges", {"query": st.just({})}),

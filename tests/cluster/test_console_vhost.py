@@ -74,7 +74,7 @@ def test_indirect_references_are_refused(own_cluster: Cluster) -> None:
         "queues": [{"vhost": CONSOLE_VHOST, "name": "imported"}],
     }
     result = own_cluster.control.call("import_definitions", {"definitions": definitions})
-    assert (result["made"], len(result["conflicts"])) == ({}, 3)
+    assert (result["created"], len(result["conflicts"])) == ({}, 3)
 
 
 def test_listings_omit_console_vhost(own_cluster: Cluster) -> None:

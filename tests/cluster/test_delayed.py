@@ -73,12 +73,11 @@ def test_delayed_messages_can_be_browsed_released_and_discarded(delayed: Cluster
             ("stays", 3600),
         ]
         release_params = {**exchange, "count": 10, "positions": [0]}
-        assert delayed.control.call("let_go", release_params)["done"] == 1
+        assert delayed.control.call("release_delayed", release_params)["done"] == 1
         # A repeated request, as after a lost response, releases nothing twice.
-        assert delayed.control.call("let_go", release_params)["done"] == 0
-        assert (
-            delayed.control.call("let_go", {**release_params, "positions": [1], "discard": True})["done"] == 1
-        )
+        assert delayed.control.call("release_delayed", release_params)["done"] == 0
+        discard_params = {**release_params, "positions": [1], "discard": True}
+        assert delayed.control.call("release_delayed", discard_params)["done"] == 1
         method, properties, body = get(channel, "q")
         assert (method.exchange, properties.headers, body) == ("later", {"x-delay": -3_600_000}, b"released")
         delayed.wait_for(

@@ -183,7 +183,7 @@ def test_redrive_skips_unacked_messages_and_counts_returning_ones(cluster: Clust
             "the messages are dead-lettered again",
         )
         response = call(cluster, "redrive", "dead3", run="held", until=end, watch=end, **{"from": end})
-        assert (response["done"], response["came_back"]) == (0, 11)
+        assert (response["done"], response["returned"]) == (0, 11)
 
 
 def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Cluster) -> None:
@@ -197,8 +197,8 @@ def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Clus
     before = time.time()
     response = call(cluster, "redrive", "dead5", run="again", exchange="", routing_key="retry5")
     assert (response["done"], response["reached"]) == (30, ["grave5"])
-    returned = call(cluster, "came_back", "grave5", run="again", since=int(1000 * before) - 5000)
-    assert returned["came_back"] == 0
+    returned = call(cluster, "count_returned", "grave5", run="again", since=int(1000 * before) - 5000)
+    assert returned["returned"] == 0
     with channel_on(cluster, "node2") as channel:
         for method, _, _ in channel.consume("retry5"):
             if method.delivery_tag == 30:
@@ -207,9 +207,10 @@ def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Clus
         channel.cancel()
     cluster.wait_for(lambda: cluster.queue("grave5")["ready"] == 35, "the messages are dead-lettered again")
     assert (
-        call(cluster, "came_back", "grave5", run="again", **{"from": returned["watched"]})["came_back"] == 30
+        call(cluster, "count_returned", "grave5", run="again", **{"from": returned["watched"]})["returned"]
+        == 30
     )
-    assert call(cluster, "came_back", "grave5", run="another", since=0)["came_back"] == 0
+    assert call(cluster, "count_returned", "grave5", run="another", since=0)["returned"] == 0
 
 
 def test_large_body_can_be_edited_or_preserved(cluster: Cluster) -> None:
@@ -313,7 +314,7 @@ def test_search_results_are_moved_with_original_exchange_and_routing_key(cluster
 def test_retried_redrive_call_sends_no_duplicates(cluster: Cluster) -> None:
     create_dead_letters(cluster, 30, "work4", "dead4")
     first = call(cluster, "redrive", "dead4", run="same", count=10)
-    again = call(cluster, "redrive", "dead4", run="same", count=10, unsure=True)
+    again = call(cluster, "redrive", "dead4", run="same", count=10, may_be_duplicate=True)
     assert first == again
     wait_for_count(cluster, "dead4", 20)
     wait_for_count(cluster, "work4", 10)
@@ -324,17 +325,25 @@ def test_redrive_loses_nothing_when_leader_is_killed(cluster: Cluster) -> None:
     leader = cluster.leader(DLQ)
     sent = 0
     cursor: int | None = 0
-    unsure = False
+    may_be_duplicate = False
     killer = threading.Thread(target=cluster.kill, args=(leader,))
     while cursor is not None:
         if sent >= 100 and not killer.ident:
             killer.start()
         try:
-            response = call(cluster, "redrive", DLQ, run="crash", count=50, unsure=unsure, **{"from": cursor})
+            response = call(
+                cluster,
+                "redrive",
+                DLQ,
+                run="crash",
+                count=50,
+                may_be_duplicate=may_be_duplicate,
+                **{"from": cursor},
+            )
         except ControlError:
-            unsure = True
+            may_be_duplicate = True
             continue
-        unsure = False
+        may_be_duplicate = False
         sent += response["done"]
         cursor = response["next"]
     killer.join()

@@ -65,7 +65,7 @@ def test_exported_pause_is_restored_with_its_queue(cluster: Cluster) -> None:
     queues = cluster.wait_for(export, "the pause is exported")
     with channel_on(cluster, node) as channel:
         channel.queue_delete("saved")
-    assert cluster.control.call("import_definitions", {"definitions": {"queues": queues}})["made"]
+    assert cluster.control.call("import_definitions", {"definitions": {"queues": queues}})["created"]
     restored = call(cluster, "queue_at_leader", "saved")
     assert (restored.paused_by, restored.paused_until, restored.resume_rate) == (
         "ana",

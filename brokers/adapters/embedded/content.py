@@ -71,7 +71,7 @@ class EmbeddedContent(ControlCalls, Content):
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):
                 part = {section: rows[first : first + IMPORT_BATCH_SIZE]}
                 response = self._call("import_definitions", {"definitions": part}, timeout=CALL_TIMEOUT_S)
-                created[section] = created.get(section, 0) + response["made"].get(section, 0)
+                created[section] = created.get(section, 0) + response["created"].get(section, 0)
                 existing[section] = existing.get(section, 0) + response["kept"].get(section, 0)
                 rejected += [
                     Omission(section, rows[first + index], reason)

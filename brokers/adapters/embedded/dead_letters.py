@@ -112,15 +112,15 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
             "routing_key": target.key,
             "allowed_origins": None if target.allowed_origins is None else sorted(target.allowed_origins),
             "watch": watch,
-            "unsure": is_possible_duplicate,
+            "may_be_duplicate": is_possible_duplicate,
             "edit": edit,
         }
         return _parse_batch_result(self._call("redrive", params, CALL_TIMEOUT_S))
 
     def count_returned(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
         params = {**queue_params(queue), "run": run, "from": watched, "since": round(since * 1000)}
-        response = self._call("came_back", params, CALL_TIMEOUT_S)
-        return response["came_back"], response["watched"]
+        response = self._call("count_returned", params, CALL_TIMEOUT_S)
+        return response["returned"], response["watched"]
 
     def discard(
         self, queue: QueueKey, run: str, selector: MessageSelector, first: int, count: int
@@ -159,8 +159,8 @@ def _parse_batch_result(row: Mapping[str, Any]) -> BatchResult:
         row["done"],
         skipped,
         row["originals"],
-        row.get("came_back", 0),
+        row.get("returned", 0),
         row.get("watched", -1),
         tuple(row["reached"]),
-        row["unsure"],
+        row["may_be_duplicate"],
     )

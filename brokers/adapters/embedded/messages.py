@@ -78,7 +78,7 @@ class EmbeddedMessages(ControlCalls, Messages):
             "count": count,
             "discard": discard,
         }
-        response = self._call("let_go", params, timeout=CALL_TIMEOUT_S)
+        response = self._call("release_delayed", params, timeout=CALL_TIMEOUT_S)
         return BatchResult(response["next"], response["done"], {"in flight": response["left"]})
 
     def publish(

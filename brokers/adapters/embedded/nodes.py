@@ -82,7 +82,9 @@ class EmbeddedNodes(ControlCalls, Nodes):
         return parse_row(Balance, response, moves=_parse_moves(response["moves"]))
 
     def rebalance(self, max_moves: int = 50) -> tuple[LeaderMove, ...]:
-        return _parse_moves(self._call("rebalance", {"most": max_moves}, timeout=COMMIT_TIMEOUT_S)["moves"])
+        return _parse_moves(
+            self._call("rebalance", {"max_moves": max_moves}, timeout=COMMIT_TIMEOUT_S)["moves"]
+        )
 
     def set_automatic_balance(self, enabled: bool) -> None:
         self._call("set_automatic_balance", {"on": enabled}, timeout=COMMIT_TIMEOUT_S)

@@ -221,7 +221,7 @@ dead-letter causes, and a search expression. A result's ``next`` is the position
     Count the messages in a delayed exchange. ``next`` and ``last`` are the first and the last due time, or null.
     ``browse`` lists the messages if ``kind`` is ``delayed``.
 
-``let_go {vhost?, name, selection, discard?}`` -> ``{next, done, left}``
+``release_delayed {vhost?, name, selection, discard?}`` -> ``{next, done, left}``
     Release delayed messages now, or discard them. ``left`` counts those that are still in the exchange.
 
 Live tails
@@ -262,20 +262,20 @@ Dead letters
 ``dead_letter_groups {vhost?, name}``
     Return ``{groups: [DeadLetterGroup], group_count, counted, messages, end, over_time: [Bucket]}``.
 
-``redrive {vhost?, name, selection, run, exchange?, routing_key?, to_queue?, unsure?, edit?, watch?}``
+``redrive {vhost?, name, selection, run, exchange?, routing_key?, to_queue?, may_be_duplicate?, edit?, watch?}``
     Redrive one batch. ``run`` is the ID of the operation; a call with the same ``run`` and ``from`` returns the
-    same batch. ``unsure`` marks the messages as possible duplicates. The result has:
+    same batch. ``may_be_duplicate`` marks the messages as possible duplicates. The result has:
 
     - ``next``, and ``done``: the number of messages redriven.
     - ``kept``: the number of skipped messages by reason. ``kept_codes``: see ``text_codes``.
     - ``originals``: the messages before ``edit`` was applied.
     - ``reached``: other dead-letter queues in which the messages may end up.
-    - ``came_back`` and ``watched``: as in ``came_back``, counted from the position ``watch``.
+    - ``returned`` and ``watched``: as in ``count_returned``, counted from the position ``watch``.
 
 ``discard {vhost?, name, selection, run}``
     Delete one batch. The result is like that of ``redrive``.
 
-``came_back {vhost?, name, run, from | since (ms)}`` -> ``{came_back, watched}``
+``count_returned {vhost?, name, run, from | since (ms)}`` -> ``{returned, watched}``
     Count the redriven messages that were dead-lettered again, up to the position ``watched``.
 
 Clients
@@ -309,14 +309,15 @@ Nodes and replicas
 
 ``drain {node, close_clients?}``, ``undrain {node}``, ``drain_status {node}`` -> ``DrainStatus``
 
-``transfer_leadership {vhost?, name, target, gently?}`` -> ``{from, to, unavailable_ms, term}``
-    If ``target`` is null, the leader chooses one. ``gently`` rejects a target that lags. Fails with ``conflict``
-    if the target is not a voter, is drained or is already the leader, and may fail with ``timeout``.
+``transfer_leadership {vhost?, name, target, if_caught_up?}`` -> ``{from, to, unavailable_ms, term}``
+    If ``target`` is null, the leader chooses one. ``if_caught_up`` rejects a target that lags. Fails with
+    ``conflict`` if the target is not a voter, is drained or is already the leader,
+    and may fail with ``timeout``.
 
 ``balance {}`` -> ``Balance``
 
-``rebalance {most? (50)}`` -> ``{moves}``
-    Transfer at most ``most`` leaderships, and return the transfers. Repeat until there are none.
+``rebalance {max_moves? (50)}`` -> ``{moves}``
+    Transfer at most ``max_moves`` leaderships, and return the transfers. Repeat until there are none.
 
 ``set_automatic_balance {on}``
 
@@ -360,9 +361,9 @@ exchange (other calls then set ``kind`` to ``delayed``). ``data`` is binary; see
 ``list_definitions {sections}`` -> ``{section: [item]}``
     Unlike ``definitions``, include transient queues and exchanges, and all global parameters.
 
-``import_definitions {definitions, overwrite?}`` -> ``{made, kept, conflicts, rejected}``
+``import_definitions {definitions, overwrite?}`` -> ``{created, kept, conflicts, rejected}``
     ``overwrite`` replaces existing items other than queues, exchanges and bindings, as RabbitMQ does.
-    ``made`` and ``kept`` count the created and the existing items by section. ``conflicts`` are error messages,
+    ``created`` and ``kept`` count the created and the existing items by section. ``conflicts`` are error messages,
     and ``rejected`` is ``[[section, index, reason]]``.
 
 ``backup_delayed {}`` -> ``{delayed: [{vhost, name, group, leader, replicas}]}``

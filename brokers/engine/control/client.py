@@ -61,7 +61,7 @@ IDEMPOTENT_METHODS: Final = frozenset(
         "message_groups",
         "dead_letter_queues",
         "dead_letter_groups",
-        "came_back",
+        "count_returned",
         "archive_topology",
         "allows_remote_guest",
         "authenticate",

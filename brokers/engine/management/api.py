@@ -173,7 +173,7 @@ class NodeApi(LeaderApi):
                 f"the replica on {target} is fenced (it stopped applying entries) after an error; see the "
                 "log of that node"
             )
-        if params.get("gently") is True and best.lag > MAX_CAUGHT_UP_LAG:
+        if params.get("if_caught_up") is True and best.lag > MAX_CAUGHT_UP_LAG:
             raise conflict(coded_text(TextCode.TRANSFER_TARGET_LAGGING, node=target, lag=best.lag))
         elected: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
 

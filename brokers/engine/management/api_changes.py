@@ -95,7 +95,7 @@ def _describe(method: str, params: Params, result: object, user: str, peer: str,
         names = (str(params[key])[:MAX_NAME_CHARS] for key in ("vhost", "name", "node") if key in params)
         target = f"{method}({', '.join(names)})"
     elif change.resource == "definitions":
-        target = ", ".join(f"{section}: {count}" for section, count in outcome["made"].items())
+        target = ", ".join(f"{section}: {count}" for section, count in outcome["created"].items())
     else:
         # The result has the name of a server-named queue.
         target = " → ".join(

@@ -52,7 +52,7 @@ async def import_definitions(
     ``overwrite`` selects RabbitMQ's rules: it replaces everything except ``TOPOLOGY_SECTIONS``, and skips the
     items that only a broker can create.
 
-    Return the counts ``made`` (created or replaced) and ``kept`` (left unchanged) by section. Each item that could
+    Return the counts ``created`` (new or replaced) and ``kept`` (unchanged) by section. Each item that could
     not be imported has an entry in ``conflicts`` (a message) and in ``rejected`` (section, index and reason).
     """
     created: Counter[str] = Counter()
@@ -86,7 +86,7 @@ async def import_definitions(
             else:
                 created[section] += 1
     conflicts = [f"{section}: {reason}" for section, _index, reason in rejected]
-    return {"made": created, "kept": unchanged, "conflicts": conflicts, "rejected": rejected}
+    return {"created": created, "kept": unchanged, "conflicts": conflicts, "rejected": rejected}
 
 
 def _is_cluster_identity(section: str, row: Row) -> bool:

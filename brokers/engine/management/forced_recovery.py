@@ -209,7 +209,7 @@ class ForcedRecoveryApi(Api):
             await asyncio.sleep(0)
         return metadata.state, lost_index
 
-    async def do_shut_out(self, params: Params) -> object:
+    async def do_declare_lost(self, params: Params) -> object:
         """Store ``report``, and refuse links to the ``lost`` nodes (IDs by name) from the next start on."""
         lost_param, report = table(params, "lost"), table(params, "report")
         lost = {name: number(lost_param, name, low=1) for name in lost_param}
@@ -257,7 +257,7 @@ class ForcedRecoveryApi(Api):
         self._scheduler.wake()
         return {}
 
-    async def do_force_alone(self, params: Params) -> object:
+    async def do_force_single_voter(self, params: Params) -> object:
         """Make this node's replica the only voter of ``group``, in a term after ``term``.
 
         See ``force_single_voter``.

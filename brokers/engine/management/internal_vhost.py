@@ -18,8 +18,8 @@ from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 PLACEMENT_METHODS: Final = frozenset(
     {
         *("queue", "digest", "transfer_leadership", "add_replica", "remove_replica"),
-        *("state_at", "fence_replica", "renew_replica", "parted_with"),
-        *("verify_log", "survivors", "accept_loss", "force_alone"),
+        *("state_at", "fence_replica", "renew_replica", "confirm_removal"),
+        *("verify_log", "survivors", "accept_loss", "force_single_voter"),
         *("entry_copies", "salvage_queue", "salvage_plan", "salvage_replica"),
     }
 )

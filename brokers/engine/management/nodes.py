@@ -188,7 +188,7 @@ class NodesApi(Api):
         )
 
     async def do_rebalance(self, params: Params) -> object:
-        max_moves = min(number(params, "most", 50, low=1), MAX_MOVES)
+        max_moves = min(number(params, "max_moves", 50, low=1), MAX_MOVES)
         completed = await self._balancer.move(max_moves, self._scheduler.now() + CALL_TIME_LIMIT_S)
         return {"moves": self._move_rows(completed)}
 

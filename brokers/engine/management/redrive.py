@@ -142,7 +142,7 @@ class RedriveApi(LeaderApi):
             exchange=exchange,
             key=optional_text(params, "routing_key"),
             allowed_origins=None if origins is None else frozenset(origins),
-            may_be_duplicate=flag(params, "unsure", False),
+            may_be_duplicate=flag(params, "may_be_duplicate", False),
             edit=edit,
         )
         return await self._run_batch(params, queue, options)
@@ -152,23 +152,23 @@ class RedriveApi(LeaderApi):
         return await self._run_batch(params, queue, RedriveOptions(text(params, "run"), discard=True))
 
     @at_leader
-    async def do_came_back(self, params: Params, queue: LeaderQueue) -> dict[str, int]:
+    async def do_count_returned(self, params: Params, queue: LeaderQueue) -> dict[str, int]:
         """Count the messages of the redrive ``run`` that were dead-lettered again into this queue.
 
-        Counting starts at position ``from`` or time ``since`` (ms). Return the count (``came_back``) and the
+        Counting starts at position ``from`` or time ``since`` (ms). Return the count (``returned``) and the
         position reached (``watched``).
         """
         first = number(params, "from", -1)
         if first < 0:
             first = position_at(queue.replica, number(params, "since", low=0))
         count, watched = await _count_returned(queue.replica, first, text(params, "run"))
-        return {"came_back": count, "watched": watched}
+        return {"returned": count, "watched": watched}
 
     async def _run_batch(self, params: Params, queue: LeaderQueue, options: RedriveOptions) -> dict[str, Any]:
         info, replica, leader = queue
         if info.type == DELAY_QUEUE:
             raise bad_params(
-                "the messages of a delayed exchange cannot be redriven; use the control call 'let_go' to "
+                "the messages of a delayed exchange cannot be redriven; use the control call 'release_delayed' to "
                 "release them"
             )
         selection = BrowseSelection.parse(params)
@@ -196,7 +196,7 @@ class RedriveApi(LeaderApi):
             raise
         watched = number(params, "watch", -1)
         if watched >= 0:
-            result["came_back"], result["watched"] = await _count_returned(replica, watched, options.run)
+            result["returned"], result["watched"] = await _count_returned(replica, watched, options.run)
         return result
 
     # -- batches --------------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ class RedriveApi(LeaderApi):
             "kept_codes": {reason: code_fields(reason) for reason in +skipped},
             "originals": originals,
             "reached": await self._dead_letter_queues(batch, info),
-            "unsure": batch.options.may_be_duplicate,
+            "may_be_duplicate": batch.options.may_be_duplicate,
         }
 
     async def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:

@@ -69,7 +69,7 @@ def test_repeated_import_keeps_the_topology(cluster: Cluster) -> None:
         "queues": [{"vhost": "/", "name": "q"}, {"vhost": [], "name": {}}],
         "bindings": [binding, {**binding, "routing_key": "k"}, {**binding, "arguments": {"a": 1}}],
     }
-    for outcome in ("made", "kept"):
+    for outcome in ("created", "kept"):
         result = cluster.control.call("import_definitions", {"definitions": definitions}, node="node1")
         assert result[outcome] == {"exchanges": 1, "queues": 1, "bindings": 3}
         assert len(result["rejected"]) == 1

@@ -158,7 +158,7 @@ class Balancer:
             if info is None or (deadline is not None and self._scheduler.now() > deadline):
                 continue
             target = self._directory.node_name(move.target)
-            params = {"vhost": info.vhost, "name": info.name, "target": target, "gently": True}
+            params = {"vhost": info.vhost, "name": info.name, "target": target, "if_caught_up": True}
             try:
                 await self._calls.call("transfer_leadership", params)
             except ControlError as error:

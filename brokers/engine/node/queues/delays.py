@@ -355,7 +355,7 @@ class DelayedApi(LeaderApi):
         }
 
     @partial(at_leader, kind=DELAYED)
-    async def do_let_go(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
+    async def do_release_delayed(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
         """Release or discard a batch of delayed messages.
 
         Messages that a full queue rejects remain and are retried automatically. Messages that are already in

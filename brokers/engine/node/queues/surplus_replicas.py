@@ -74,7 +74,7 @@ class SurplusReplicas(Api):
     async def _confirm_removed(self, leader: int, groups: list[int]) -> list[int]:
         params = {"node": self._local.me.id, "groups": groups}
         try:
-            answer = await self._calls.call_node(leader, "parted_with", params)
+            answer = await self._calls.call_node(leader, "confirm_removal", params)
         except ControlError as error:  # The leader is busy or unreachable.
             _log.debug(
                 "node %d did not confirm which replicas have moved off this node and can be dropped; "
@@ -85,7 +85,7 @@ class SurplusReplicas(Api):
             return []
         return answer if isinstance(answer, list) else []
 
-    async def do_parted_with(self, params: Params) -> object:
+    async def do_confirm_removal(self, params: Params) -> object:
         """Return the ``groups`` that this node leads and that have committed the removal of ``node``."""
         node, multi = number(params, "node"), self._replication.multi
         return [

@@ -72,11 +72,11 @@ def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None
         sent: list[dict[str, Any]] = []
         node_calls = make_calls(1, sent)
 
-        async def let_go(params: object) -> None:
+        async def release_delayed(params: object) -> None:
             raise AssertionError("the delayed call was executed")
 
-        node_calls.methods["let_go"] = let_go
-        node_calls.receive(2, {"call": 5, "method": "let_go", "params": {}, "clock": 1})
+        node_calls.methods["release_delayed"] = release_delayed
+        node_calls.receive(2, {"call": 5, "method": "release_delayed", "params": {}, "clock": 1})
         while not sent:
             await asyncio.sleep(0)
         assert sent[0]["error"]["code"] == "timeout"
