@@ -9,6 +9,7 @@ from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.properties import HEADER, HEADERS, check_header, decode_properties
 from brokers.engine.core.messages.blocks import MessageBlock
 from brokers.engine.core.messages.dead_lettering import encode_long_field, rewrite_header
+from brokers.engine.core.messages.formats import MessageFormat, message_format
 from brokers.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.engine.core.queue.entries import encode_batch, message_prefix, split_messages
 from brokers.engine.core.routing.delayed import DELAY_HEADER, get_delay_ms
@@ -51,8 +52,9 @@ def build_restored_batch(
             if len(route) < 2 or 1 + route[0] > len(route):
                 raise ValueError(f"the message at position {position} has an invalid routing key")
             try:
-                check_header(header)
-            except AmqpError as error:
+                if message_format(header) is MessageFormat.AMQP_0_9_1:
+                    check_header(header)
+            except (AmqpError, ValueError) as error:
                 raise ValueError(
                     f"the message at position {position} has an invalid header: {error}"
                 ) from error

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 from brokers.engine.core.messages.blocks import MessageBlock
 from brokers.engine.core.messages.dead_lettering import rewrite_header
+from brokers.engine.core.messages.formats import MessageFormat, message_format
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.restore import build_restored_batch, encode_source_field, with_field
 from brokers.engine.core.queue.settings import DEFAULT_SETTINGS
@@ -72,6 +73,13 @@ def test_each_message_records_its_origin() -> None:
     ]
     head = entries.publish_head(entries.encode_publish(0, batch.data))
     assert (head.origin, head.serial, head.size, head.body_bytes, head.flags) == (ORIGIN, 1, 3, 3, 0x2000)
+
+
+def test_message_of_an_unknown_format_is_rejected() -> None:
+    header = encode_header(BasicProperties(), 1)
+    assert message_format(header) is MessageFormat.AMQP_0_9_1
+    with pytest.raises(ValueError, match=r"position 0 .* message format 7 is unknown"):
+        build_restored_batch([block(0, (b"\0\7" + header[2:], b"a"))], ORIGIN, 1, None)
 
 
 def test_marked_message_bypasses_deduplication() -> None:
