@@ -7,7 +7,7 @@ from typing import Any
 
 from brokers.adapters.definition_items import Definitions, Item, Row, items_of, policies_in
 from brokers.adapters.entries import PAUSE_FIELD
-from brokers.adapters.queue_behavior import effective_policy
+from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
 from brokers.backups.manifest import SavedQueue
 from brokers.backups.renaming import Renaming
@@ -69,7 +69,7 @@ def dependencies(items: Sequence[Item], queues: set[Item]) -> list[Item]:
     for queue in (queue_from_definition(item.row) for item in queues):
         exchanges.add((queue.vhost, queue.arguments.get("x-dead-letter-exchange")))
         for is_operator in (False, True):
-            if policy := effective_policy(queue, all_policies, operator=is_operator):
+            if policy := PolicyMatcher().select(queue, all_policies, operator=is_operator):
                 policies.add((queue.vhost, policy.name, is_operator))
                 exchanges.add((queue.vhost, policy.definition.get("dead-letter-exchange")))
     return bindings + [
