@@ -95,6 +95,4 @@ def lowest(limits: Iterable[int | None]) -> int | None:
 
 def as_model(policy: Policy) -> model.Policy:
     """Convert a policy to the embedded broker's ``Policy`` class, which can be matched against queue names."""
-    return model.Policy(
-        policy.name, model.stored_pattern(policy.pattern), policy.apply_to, policy.priority, policy.definition
-    )
+    return model.Policy(policy.name, policy.pattern, policy.apply_to, policy.priority, policy.definition)

@@ -31,7 +31,7 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.passwords import SALT_BYTES, hash_password, verify_password
-from brokers.engine.core.metadata.policies import Policy, stored_pattern
+from brokers.engine.core.metadata.policies import Policy
 from brokers.engine.management.definitions import permission_rows, topic_permission_rows
 from brokers.engine.node.cluster.rpc import Api, Committer, check_exists
 
@@ -169,7 +169,7 @@ class DefinitionsApi(Api, ABC):
     async def _put_policy(self, params: Params, operator: bool) -> object:
         policy = Policy(
             _bounded_name(params, "policy"),
-            stored_pattern(text(params, "pattern")),
+            text(params, "pattern"),
             text(params, "apply_to", "all"),
             number(params, "priority", 0),
             arguments(params, "definition"),

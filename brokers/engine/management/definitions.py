@@ -9,7 +9,7 @@ from brokers.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_
 from brokers.engine.control.protocol import bad_params
 from brokers.engine.control.rows import Row
 from brokers.engine.core.messages.table_values import arguments_to_json, fields_to_json
-from brokers.engine.core.metadata.policies import Policy, reported_pattern
+from brokers.engine.core.metadata.policies import Policy
 from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import (
     CONSOLE_VHOST,
@@ -150,7 +150,7 @@ def _parameter(vhost: VHost, component: str, name: str, value: Row) -> Row:
 
 def _policy(policy: Policy) -> Row:
     return {
-        "pattern": reported_pattern(policy.pattern),
+        "pattern": policy.pattern,
         "apply-to": policy.apply_to,
         "priority": policy.priority,
         "definition": arguments_to_json(policy.definition),

@@ -18,7 +18,7 @@ from brokers.engine.control.rows import Row, row_of
 from brokers.engine.control.traffic_rows import EXCHANGE_STATISTICS
 from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.messages.table_values import fields_to_json, to_json
-from brokers.engine.core.metadata.policies import Policy, reported_pattern, select_policy
+from brokers.engine.core.metadata.policies import Policy, select_policy
 from brokers.engine.core.metadata.setting_sources import Candidate, matching_policies, setting_origins
 from brokers.engine.core.metadata.topology import (
     DEFAULT_EXCHANGE,
@@ -306,8 +306,7 @@ def _candidates(vhost: VHost, matches: Iterable[Candidate], *, operator: bool) -
 
 
 def _policy(vhost: VHost, policy: Policy, *, operator: bool) -> Any:
-    pattern = reported_pattern(policy.pattern)
-    return {"vhost": vhost.name, **fields_to_json(policy), "pattern": pattern, "operator": operator}
+    return {"vhost": vhost.name, **fields_to_json(policy), "operator": operator}
 
 
 def _steps(steps: Iterable[RoutingStep]) -> tuple[Any, ...]:

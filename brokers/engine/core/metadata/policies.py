@@ -29,7 +29,6 @@ USER_LIMITS = (MAX_CONNECTIONS, MAX_CHANNELS)
 """The limits that can be set for a user."""
 ALTERNATE_EXCHANGE = "alternate-exchange"
 TARGET_GROUP_SIZE = "target-group-size"
-_STORED_EMPTY_PATTERN = "(?#empty)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,21 +48,8 @@ class Policy:
 
     def applies_to(self, name: str, *kinds: str, budget: WorkBudget | None = None) -> bool:
         """Return whether the policy matches a resource called ``name`` of any of the ``APPLY_TO`` ``kinds``."""
-        return self.apply_to in ("all", *kinds) and matches(self.pattern, name, budget)
-
-
-def stored_pattern(pattern: str) -> str:
-    """Return the ``Policy.pattern`` for a pattern that a user gave. As in RabbitMQ, an empty one matches all names.
-
-    Earlier releases stored an empty pattern as is, and it matched no queue. Such a policy must not start to drop
-    messages after an upgrade, and old and new nodes must agree, so a new empty pattern is stored as a comment.
-    """
-    return pattern or _STORED_EMPTY_PATTERN
-
-
-def reported_pattern(stored: str) -> str:
-    """Return a pattern for which ``stored_pattern`` yields the equivalent of ``stored``."""
-    return "" if stored == _STORED_EMPTY_PATTERN else stored or "^$"
+        # As in RabbitMQ, an empty pattern matches all names here, although it matches none in a permission.
+        return self.apply_to in ("all", *kinds) and (not self.pattern or matches(self.pattern, name, budget))
 
 
 def select_policy(
