@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from brokers.engine import hosts, machine_keys
-from brokers.engine.core.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
+from brokers.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.engine.credentials import Credential, Keyring, Rotation
 from brokers.engine.files import locked, write_atomically
 from brokers.engine.hosts import MAX_PORT

@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import JOIN, JOIN_SECRET
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.environment import env
 from brokers.supervisor.home import check_ports
 from brokers.supervisor.nodes import broker_ports

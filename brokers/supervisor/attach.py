@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from brokers.engine.cluster_format import OLDEST_FORMAT
 from brokers.engine.config import (
     DEFAULT_AMQP_PORT,
     REPORT_KINDS,
@@ -24,7 +25,6 @@ from brokers.engine.config import (
 from brokers.engine.control import join_secret
 from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import ATTACH, ControlError
-from brokers.engine.core.cluster_format import OLDEST_FORMAT
 from brokers.engine.credentials import Credential
 from brokers.engine.files import locked, write_atomically
 from brokers.engine.peer_list import configured_peers

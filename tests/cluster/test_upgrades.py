@@ -67,7 +67,7 @@ def next_release(tmp_path: Path) -> Path:
     shutil.copytree(PROJECT_ROOT / "brokers", folder / "brokers")
     for name, line in (
         ("__init__.py", '__version__ = "next"'),
-        ("core/cluster_format.py", "NEWEST_FORMAT += 1"),
+        ("cluster_format.py", "NEWEST_FORMAT += 1"),
     ):
         with (folder / "brokers" / "engine" / name).open("a") as module:
             module.write(f"{line}\n")

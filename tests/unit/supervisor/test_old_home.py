@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from brokers.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.core.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.supervisor.child import PROJECT_ROOT
 from brokers.supervisor.home import HomeLock
 from tests.timeouts import WAIT_TIMEOUT_S

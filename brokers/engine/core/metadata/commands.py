@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping
 
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.messages.table_values import fields_to_json, to_compact_json
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.global_parameters import check_global_parameter

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from brokers.engine.core.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
+from brokers.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.engine.core.messages.table_values import arguments_from_json, fields_to_json, to_compact_json
 from brokers.engine.core.metadata.events import (
     DefinitionsChanged,

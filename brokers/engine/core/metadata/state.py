@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
+from brokers.engine.cluster_format import OLDEST_FORMAT
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.cluster_format import OLDEST_FORMAT
 from brokers.engine.core.metadata.events import Event, QueueChanged, QueueCreated, QueueDeleted, Reason
 from brokers.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.engine.core.metadata.placement import FaultDomain

@@ -10,7 +10,7 @@ import logging
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, UnreadableRecord

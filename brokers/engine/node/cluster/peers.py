@@ -23,11 +23,11 @@ from struct import error as struct_error
 from typing import Any, Final, cast
 
 from brokers.engine import machine_keys, resolver
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.config import NodeConfig, local_address
 from brokers.engine.control import auth, port
 from brokers.engine.control.gate import Admission
 from brokers.engine.control.protocol import ControlError, auth_failed
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.peer_stream import Inbox, Outbox
 from brokers.engine.credentials import Keyring
 from brokers.engine.node.clocks import SteadyClock

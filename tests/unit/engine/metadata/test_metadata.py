@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.commands import Command
 from brokers.engine.core.metadata.events import (

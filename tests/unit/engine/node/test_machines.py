@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from brokers.engine import machine_keys
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.protocol import CONFLICT, ControlError, timed_out
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.commands import Command
 from brokers.engine.core.metadata.state_machine import Metadata

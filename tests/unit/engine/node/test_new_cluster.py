@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.node.cluster.provisioning import DefaultAccess

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from typing import Any, get_type_hints
 
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
 from brokers.engine.core.queue.entries import Run, encode_batch
 from brokers.engine.core.raft import messages as raft

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.config import ClusterConfig, NodeConfig
-from brokers.engine.core.cluster_format import NEWEST_FORMAT
 from brokers.engine.core.peer_stream import MIN_WINDOW_BYTES
 from brokers.engine.node.clocks import SteadyClock
 from brokers.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, SESSION, Peers
