@@ -59,9 +59,14 @@ def test_machines_join_and_cluster_survives_machine_loss(tmp_path: Path) -> None
     require_namespaces()
     with Machines(tmp_path) as machines:
         first, second, third = machines.all
-        first.run_nodes(MQ_HOST=first.address, MQ_NODES="1")
+        first.run_nodes(MQ_NODES="1")  # The cluster starts on loopback.
         run(first, PUBLISH_SCRIPT, 0, 100)
-        second.join(first)
+        first.stop()
+        first.run_nodes(MQ_HOST=first.address)
+
+        invitation = first.manage("cluster", "invite").partition(INVITATION_PREFIX)[2].strip()
+        second.start("manage.py", "cluster", "run", "--join", "-", stdin=invitation)
+        second.wait_for("the cluster is ready")
         third.join(second)
         all_addresses = [f"{machine.address}:5672" for machine in machines.all]
         wait_for_nodes(*machines.all, addresses=all_addresses)
@@ -95,21 +100,6 @@ def test_machines_join_and_cluster_survives_machine_loss(tmp_path: Path) -> None
         )
         first.join(third)
         assert run(first, DRAIN_SCRIPT) == [str(number) for number in range(200)]
-
-
-def test_machine_joins_cluster_that_started_on_one_machine(tmp_path: Path) -> None:
-    require_namespaces()
-    with Machines(tmp_path, 2) as machines:
-        first, second = machines.all
-        first.run_nodes(MQ_NODES="2")
-        run(first, PUBLISH_SCRIPT, 0, 10)
-        first.stop()
-        first.run_nodes(MQ_HOST=first.address)
-        invitation = first.manage("cluster", "invite").partition(INVITATION_PREFIX)[2].strip()
-        second.start("manage.py", "cluster", "run", "--join", "-", stdin=invitation)
-        second.wait_for("the cluster is ready")
-        wait_for_nodes(*machines.all, addresses=["10.77.0.1:5672", "10.77.0.1:5673", "10.77.0.2:5672"])
-        assert len(run(second, DRAIN_SCRIPT)) == 10
 
 
 BACKUP_WITH_RUNNING_OPERATION_SCRIPT = """

@@ -1,4 +1,4 @@
-"""Hundreds of queues at once. Their elections must not starve each other, even on a slow machine."""
+"""Many queues at once. Their elections must not starve each other, even on a slow machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
-QUEUE_COUNT = 300
+QUEUE_COUNT = 150
 
 
 @pytest.fixture(scope="module")

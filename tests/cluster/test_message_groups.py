@@ -12,7 +12,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on, get
 from tests.cluster.harness import Cluster
-from tests.cluster.test_queue_limits import declare, force_leader_change
+from tests.cluster.test_queue_limits import declare, kill_leader
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
@@ -39,7 +39,7 @@ def test_a_group_stays_blocked_after_the_loss_of_the_leader(cluster: Cluster) ->
         publish(channel, "held", "a1 a2 a3 b1")
         first, _, body = channel.basic_get("held")
         assert body == b"a1"
-        force_leader_change(cluster, "kill", "held")
+        kill_leader(cluster, "held")
         groups = cluster.control.call("message_groups", {"vhost": "/", "name": "held"})
         assert [(group["name"], group["messages"]) for group in groups["largest"]] == [("a", 3), ("b", 1)]
         assert [channel.basic_get("held")[2] for _ in range(2)] == [b"b1", None]

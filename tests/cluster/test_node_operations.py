@@ -8,16 +8,20 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.engine.config import ClusterConfig
+from brokers.engine.processes import running_nodes
 from brokers.operations import OPERATION_TYPES
 from brokers.supervisor.background import start_in_background, stop_in_background
 from tests.browser.traffic import Publisher, declare, drain
-from tests.cluster.harness import free_base_port, remove_home
+from tests.cluster.harness import Control, free_base_port, remove_home
 from tests.timeouts import WAIT_TIMEOUT_S
 
 QUEUES = [f"n{number}" for number in range(6)]
@@ -25,9 +29,14 @@ OTHER_QUEUE = "other"
 
 
 @pytest.fixture(scope="module")
-def supervised(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[EmbeddedCluster, int]]:
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("operations")
+
+
+@pytest.fixture(scope="module")
+def supervised(home: Path) -> Iterator[tuple[EmbeddedCluster, int]]:
     """Three supervised nodes with six queues, and automatic leader balancing disabled."""
-    home, base = tmp_path_factory.mktemp("operations"), free_base_port(4)
+    base = free_base_port(4)
     config = start_in_background(home, 3, base)
     try:
         adapter = EmbeddedCluster(home)
@@ -60,6 +69,11 @@ def leaders(adapter: EmbeddedCluster) -> Counter[str | None]:
 
 def states(adapter: EmbeddedCluster) -> dict[str, str]:
     return {node.name: node.state for node in adapter.snapshot().nodes}
+
+
+def metadata_voters(home: Path) -> set[str]:
+    control = Control.from_config(ClusterConfig.load(home))
+    return set(control.call("snapshot", node="node1")["metadata"]["voters"])
 
 
 def test_drain_undrain_and_rebalance_do_not_affect_clients(supervised: tuple[EmbeddedCluster, int]) -> None:
@@ -120,7 +134,7 @@ def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, in
 
 
 def test_nodes_restart_join_and_leave_while_a_client_publishes(
-    supervised: tuple[EmbeddedCluster, int],
+    supervised: tuple[EmbeddedCluster, int], home: Path
 ) -> None:
     adapter, base = supervised
     with Publisher(base, OTHER_QUEUE) as publisher:
@@ -135,6 +149,11 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
             "node2",
             "node4",
         }
+        with pytest.raises(RequestRejected, match="still has replicas"):
+            adapter.node_control().remove_node(added)
+        wait_for(lambda: added in metadata_voters(home), "the new node is a voter")
+        pid = running_nodes(home)[added]
+
         removal = run_operation(adapter, "remove-node", node=added)
         assert (removal["moved"], removal["shrunk"]) == (1, 0)
         assert {replica.node for replica in adapter.queue("/", OTHER_QUEUE).replicas} == {
@@ -143,6 +162,12 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
             "node3",
         }
         assert {node.name for node in adapter.snapshot().nodes} == {"node1", "node2", "node3"}
+        wait_for(lambda: metadata_voters(home) == {"node1", "node2", "node3"}, "the node no longer votes")
+        wait_for(lambda: not Path(f"/proc/{pid}").exists(), "the removed node's process has exited")
+        assert ClusterConfig.load(home).next_free_id == 5
+        with pytest.raises(NotFound):
+            adapter.node_control().remove_node(added)
+
         count = len(publisher.confirmed)
         wait_for(lambda: len(publisher.confirmed) > count + 20, "the client keeps publishing")
     assert publisher.error is None

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
 
 import pika
 import pytest
 
 from brokers.adapters.embedded.cluster import TRANSFER_TIMEOUT_S, EmbeddedCluster
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.engine.config import ClusterConfig
 from brokers.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
-from brokers.supervisor.background import start_in_background, stop_in_background
 from tests.cluster.clients import channel_on, connect, count, wait_until_closed
-from tests.cluster.harness import Cluster, free_base_port
+from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
 
 QUEUES = [f"n{number}" for number in range(9)]
@@ -209,52 +206,3 @@ def test_node_reports_resource_usage(cluster: Cluster, adapter: EmbeddedCluster)
     assert row.elections is not None
     with pytest.raises(RequestRejected, match="node3 would not be restarted"):
         adapter.node_control().restart("node3")
-
-
-def test_a_supervised_cluster_grows_shrinks_and_restarts_a_node(tmp_path: Path) -> None:
-    base = free_base_port(4)
-    config = start_in_background(tmp_path, 3, base)
-    try:
-        adapter = EmbeddedCluster(tmp_path)
-        nodes = adapter.node_control()
-        adapter.topology().declare_queue("/", "kept")
-        adapter.messages().publish("/", "", "kept", b"x")
-        added = nodes.add_node()
-        assert added == "node4"
-        observer = Cluster(tmp_path, 4, base=base)
-
-        def states() -> dict[str, str]:
-            return {node.name: node.state for node in adapter.snapshot().nodes}
-
-        def voters() -> set[str]:
-            return set(observer.snapshot("node1")["metadata"]["voters"])
-
-        observer.wait_for(lambda: states().get(added) == "running", "the new node is running")
-        observer.wait_for(lambda: added in voters(), "the new node is a voter")
-        nodes.add_replica(("/", "kept"), added)
-        with pytest.raises(RequestRejected, match="still has replicas"):
-            nodes.remove_node(added)
-        nodes.remove_replica(("/", "kept"), added)
-
-        before = {node.name: node.pid for node in adapter.snapshot().nodes}
-        nodes.restart("node2")
-
-        def has_restarted() -> bool:
-            now = {node.name: node for node in adapter.snapshot().nodes}
-            return now["node2"].state == "running" and now["node2"].pid != before["node2"]
-
-        observer.wait_for(has_restarted, "node2 has a new PID")
-        nodes.remove_node(added)
-        observer.wait_for(
-            lambda: states() == dict.fromkeys(before.keys() - {added}, "running"), "the added node is removed"
-        )
-        assert voters() == {"node1", "node2", "node3"}
-        assert ClusterConfig.load(tmp_path).next_free_id == 5
-        pid = before[added]
-        assert pid is not None
-        observer.wait_for(lambda: not Path(f"/proc/{pid}").exists(), "the removed node's process has exited")
-        assert adapter.queue("/", "kept").messages == 1
-        with pytest.raises(NotFound):
-            nodes.remove_node(added)
-    finally:
-        assert stop_in_background(config.home)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
 
 import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedByBroker, NackError
 
-from brokers.engine.control.protocol import NO_QUORUM, OUTCOME_UNKNOWN, ControlError
 from tests.bench.rawclient import RawClient
 from tests.cluster.chaos_machines import MachineCluster, machine_cluster
 from tests.cluster.clients import channel_on, connect, count, get, wait_until_closed
@@ -71,13 +70,24 @@ def test_an_isolated_node_confirms_nothing_closes_its_clients_and_harms_no_other
     majority, publisher, declarer, idle = (open_channel(machines, node) for node in (1, 3, 3, 3))
     majority.queue_declare("events", auto_delete=True)
     majority.basic_publish("", "events", b"kept")
+    with machines.machines[2].inside():
+        transaction = connect(machines, "node3").channel()
+    transaction.tx_select()
+    transaction.basic_publish("amq.direct", "new", b"must not be dropped as unroutable")
+    transaction.basic_qos()  # The node has read the publish when this returns.
+
     cut(machines, 3, 1, 2)
     majority.queue_declare("billing", durable=True)
     majority.queue_bind("billing", "amq.direct", "new")
-    with pytest.raises(AMQPError, match="majority"):
-        declarer.queue_declare("events", passive=True)
-    with pytest.raises(ConnectionClosedByBroker, match="connect to another node"):
-        publisher.basic_publish("amq.direct", "new", b"must not be confirmed as unroutable")
+    # The node must get the commit before it closes its clients.
+    with ThreadPoolExecutor() as pool:
+        commit = pool.submit(transaction.tx_commit)
+        with pytest.raises(AMQPError, match="majority"):
+            declarer.queue_declare("events", passive=True)
+        with pytest.raises(ConnectionClosedByBroker, match="connect to another node"):
+            publisher.basic_publish("amq.direct", "new", b"must not be confirmed as unroutable")
+        with pytest.raises(ConnectionClosedByBroker):
+            commit.result()
     assert wait_until_closed(machines, idle.connection)[0] == 320
     with pytest.raises(AMQPError, match="connect to another node"):
         open_channel(machines, 3)
@@ -97,31 +107,6 @@ def test_clients_on_both_ends_of_a_broken_link_are_served(machines: MachineClust
     expected = {"node1": {"node3": "node2"}, "node3": {"node1": "node2"}}
     machines.wait_for(lambda: relayed_links(machines) == expected, "the broken link is reported")
     assert "node1 cannot reach node3 directly" in machines.machines[1].manage("cluster", "status")
-
-
-def test_refused_requests_do_not_run_when_the_majority_returns(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster().start()
-    with channel_on(cluster, "node1") as channel:
-        channel.confirm_delivery()
-        channel.queue_declare("orders", durable=True)
-        channel.basic_publish("", "orders", b"kept")
-        cluster.pause("node2")
-        cluster.pause("node3")
-        wait_until_down(cluster, "node2", "node1")
-        with pytest.raises((ChannelClosedByBroker, ConnectionClosedByBroker), match="majority"):
-            channel.queue_purge("orders")
-        with suppress(AMQPError):
-            channel.connection.close()
-    with pytest.raises(ControlError) as exc_info:
-        cluster.control.call("delete_queue", {"vhost": "/", "name": "orders"}, node="node1")
-    assert exc_info.value.code == NO_QUORUM != OUTCOME_UNKNOWN
-    cluster.resume("node2")
-    cluster.resume("node3")
-    cluster.wait_until_complete()
-    cluster.wait_until_caught_up("orders")
-    with channel_on(cluster, "node2") as channel:
-        channel.queue_declare("after", durable=True)
-        assert count(channel, "orders") == 1
 
 
 def test_a_pause_shorter_than_the_isolation_timeout_deletes_no_queue(
@@ -156,10 +141,7 @@ def test_the_owner_of_an_exclusive_queue_is_closed_if_its_node_was_declared_lost
         assert wait_until_closed(cluster, owner.connection)[0] == 320
 
 
-def test_a_queue_without_a_majority_blocks_only_its_own_publishers(
-    make_cluster: Callable[..., Cluster],
-) -> None:
-    cluster = make_cluster().start()
+def test_a_queue_without_a_majority_blocks_only_its_own_publishers(cluster: Cluster) -> None:
     with channel_on(cluster, "node3") as channel:
         channel.queue_declare("stuck", durable=True, arguments={"x-quorum-initial-group-size": 1})
         channel.queue_declare("healthy", durable=True)
@@ -183,13 +165,11 @@ def test_a_queue_without_a_majority_blocks_only_its_own_publishers(
         cluster.start_node(down)
         cluster.wait_for_leader("stuck", "")
         cluster.wait_for(lambda: count(waiting, "stuck") > 0, "the publisher is released")
+    flood.socket.close()
 
 
-def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(
-    make_cluster: Callable[..., Cluster],
-) -> None:
+def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(cluster: Cluster) -> None:
     """An earlier delete with an unknown outcome may have closed the queue, and would remove the binding later."""
-    cluster = make_cluster().start()
     with channel_on(cluster, "node3") as channel:
         channel.queue_declare("orders", durable=True, arguments={"x-quorum-initial-group-size": 1})
     down = cluster.leader("orders")
@@ -198,17 +178,3 @@ def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(
         with pytest.raises(ChannelClosedByBroker, match="no leader"):
             channel.queue_bind("orders", "amq.direct", "key")
         channel.connection.channel().queue_delete("orders")
-
-
-def test_a_transaction_does_not_commit_on_an_isolated_node(machines: MachineCluster) -> None:
-    with machines.machines[2].inside():
-        channel = connect(machines, "node3").channel()
-    channel.tx_select()
-    channel.basic_publish("amq.direct", "later", b"must not be dropped as unroutable")
-    channel.basic_qos()  # The node has read the publish when this returns.
-    cut(machines, 3, 1, 2)
-    majority = open_channel(machines, 1)
-    majority.queue_declare("later", durable=True)
-    majority.queue_bind("later", "amq.direct")
-    with pytest.raises(ConnectionClosedByBroker):
-        channel.tx_commit()

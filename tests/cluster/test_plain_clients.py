@@ -44,11 +44,10 @@ connection.close()
 """
 
 JAVA_PROGRAM = """
-import com.rabbitmq.client.Channel;
-import com.rabbitmq.client.Connection;
-import com.rabbitmq.client.ConnectionFactory;
+import com.rabbitmq.client.*;
+import java.util.concurrent.*;
 
-public class Send {
+public class Tutorial {
     public static void main(String[] argv) throws Exception {
         ConnectionFactory factory = new ConnectionFactory();
         factory.setHost("localhost");
@@ -58,18 +57,6 @@ public class Send {
             channel.basicPublish("", "hello", null, "Hello World!".getBytes("UTF-8"));
             System.out.println(" [x] Sent 'Hello World!'");
         }
-    }
-}
-"""
-
-JAVA_RECEIVER = """
-import com.rabbitmq.client.*;
-import java.util.concurrent.*;
-
-public class Recv {
-    public static void main(String[] argv) throws Exception {
-        ConnectionFactory factory = new ConnectionFactory();
-        factory.setHost("localhost");
         try (Connection connection = factory.newConnection()) {
             Channel channel = connection.createChannel();
             channel.queueDeclare("hello", true, false, false, null);
@@ -86,16 +73,16 @@ public class Recv {
 }
 """
 
+
 DEFAULT_PORT = 5672
-NODE_COUNT = 3
 
 
 @pytest.fixture
 def port(make_cluster: Callable[..., Cluster]) -> int:
-    """Start a cluster and return its AMQP port: 5672 if that and the related node ports are free."""
-    required_ports = [DEFAULT_PORT + offset + i for offset in (0, 10_000, 20_000) for i in range(NODE_COUNT)]
+    """Start a node and return its AMQP port: 5672 if that and the related node ports are free."""
+    required_ports = [DEFAULT_PORT + offset for offset in (0, 10_000, 20_000)]
     base = DEFAULT_PORT if all(map(is_free, required_ports)) else None
-    return make_cluster(base=base).start().config.nodes[0].amqp
+    return make_cluster(1, base=base).start().config.nodes[0].amqp
 
 
 def is_free(port: int) -> bool:
@@ -131,10 +118,8 @@ def test_java_tutorial_client(port: int, tmp_path: Path) -> None:
     factory_setup = f'factory.setHost("localhost"); factory.setHandshakeTimeout({1000 * WAIT_TIMEOUT_S:.0f});'
     if port != DEFAULT_PORT:
         factory_setup += f" factory.setPort({port});"
-    for name, program in (("Send", JAVA_PROGRAM), ("Recv", JAVA_RECEIVER)):
-        source = tmp_path / f"{name}.java"
-        source.write_text(program.replace('factory.setHost("localhost");', factory_setup))
-        compile_java(source, tmp_path)
-    java = (shutil.which("java"), "-cp", os.pathsep.join([str(tmp_path), CLASS_PATH]))
-    assert run(*java, "Send") == "[x] Sent 'Hello World!'"
-    assert run(*java, "Recv") == "[x] Received 'Hello World!'"
+    source = tmp_path / "Tutorial.java"
+    source.write_text(JAVA_PROGRAM.replace('factory.setHost("localhost");', factory_setup))
+    compile_java(source, tmp_path)
+    output = run(shutil.which("java"), "-cp", os.pathsep.join([str(tmp_path), CLASS_PATH]), "Tutorial")
+    assert output == "[x] Sent 'Hello World!'\n [x] Received 'Hello World!'"

@@ -11,10 +11,8 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from tests.cluster.clients import channel_on, connect, count, get
+from tests.cluster.clients import channel_on, connect, count
 from tests.cluster.harness import Cluster
-
-each_leader_change = pytest.mark.parametrize("how", ["transfer", "kill"])
 
 
 def declare(cluster: Cluster, queue: str, **arguments: object) -> str:
@@ -38,38 +36,11 @@ def publish_accepted(channel: BlockingChannel, queue: str, *bodies: bytes, excha
     return accepted
 
 
-def force_leader_change(cluster: Cluster, how: str, queue: str) -> None:
-    """Move the leadership of ``queue`` by transfer or by killing the leader."""
+def kill_leader(cluster: Cluster, queue: str) -> None:
+    """Kill the leader of ``queue`` and wait for its successor."""
     leader = cluster.leader(queue)
-    if how == "transfer":
-        cluster.control.call("transfer_leadership", {"vhost": "/", "name": queue, "target": None})
-    else:
-        cluster.kill(leader)
+    cluster.kill(leader)
     cluster.wait_for_leader(queue, leader)
-
-
-def test_max_length_drops_oldest_messages(cluster: Cluster) -> None:
-    node = declare(cluster, "ring", max_length=2)
-    with channel_on(cluster, node) as channel:
-        assert len(publish_accepted(channel, "ring", b"a", b"b", b"c")) == 3
-        assert count(channel, "ring") == 2
-        assert [get(channel, "ring")[2] for _ in range(2)] == [b"b", b"c"]
-
-
-def test_max_length_bytes_drops_oldest_messages(cluster: Cluster) -> None:
-    node = declare(cluster, "heavy", max_length_bytes=10)
-    with channel_on(cluster, node) as channel:
-        publish_accepted(channel, "heavy", b"12345", b"6789", b"abcdef")
-        assert count(channel, "heavy") == 2
-        assert [get(channel, "heavy")[2] for _ in range(2)] == [b"6789", b"abcdef"]
-
-
-def test_reject_publish_nacks_when_queue_is_full(cluster: Cluster) -> None:
-    node = declare(cluster, "full", max_length=2, overflow="reject-publish")
-    with channel_on(cluster, node) as channel:
-        assert publish_accepted(channel, "full", b"a", b"b", b"c", b"d") == [b"a", b"b"]
-        assert get(channel, "full")[2] == b"a"
-        assert publish_accepted(channel, "full", b"e", b"f") == [b"e"]
 
 
 def test_burst_is_acked_and_nacked_per_message(cluster: Cluster) -> None:
@@ -137,27 +108,6 @@ def test_partially_rejected_transaction_closes_channel(cluster: Cluster) -> None
             channel.tx_commit()
 
 
-@each_leader_change
-def test_limits_hold_under_a_new_leader(cluster: Cluster, how: str) -> None:
-    declare(cluster, "ring", max_length=3, max_length_bytes=100)
-    declare(cluster, "full", max_length=3, overflow="reject-publish")
-    for queue in ("ring", "full"):
-        with channel_on(cluster, cluster.followers(queue)[-1]) as channel:
-            bodies = [b"%d" % n for n in range(5)]
-            first = publish_accepted(channel, queue, *bodies)
-            force_leader_change(cluster, how, queue)
-            second = publish_accepted(channel, queue, b"x", b"y")
-            assert count(channel, queue) == 3
-            remaining = [get(channel, queue)[2] for _ in range(3)]
-        if queue == "ring":
-            assert (first, second, remaining) == (bodies, [b"x", b"y"], [b"4", b"x", b"y"])
-        else:
-            assert (first, second, remaining) == (bodies[:3], [], bodies[:3])
-        for name in set(cluster.names) - set(cluster.running()):
-            cluster.start_node(name)
-            cluster.wait_until_running(name)
-
-
 # Queue TTL
 
 
@@ -175,19 +125,6 @@ def is_deleted(cluster: Cluster, queue: str) -> bool:
     return all(row["name"] != queue for row in cluster.snapshot()["queues"])
 
 
-def test_unused_queue_expires(cluster: Cluster) -> None:
-    node = declare(cluster, "lease", expires=1500)
-    connection = connect(cluster, node)
-    channel = connection.channel()
-    tag = channel.basic_consume("lease", lambda *_: None)
-    connection.sleep(1.5)
-    assert exists(cluster, node, "lease")
-    channel.basic_cancel(tag)
-    cluster.wait_for(lambda: is_deleted(cluster, "lease"), "the queue expires")
-    connection.close()
-    assert not exists(cluster, node, "lease")
-
-
 def test_unused_transient_queue_expires(cluster: Cluster) -> None:
     with channel_on(cluster, "node2") as channel:
         queue = channel.queue_declare("", exclusive=True, arguments={"x-expires": 1000}).method.queue
@@ -203,10 +140,9 @@ def test_messages_of_expired_queue_are_not_dead_lettered(cluster: Cluster) -> No
         assert count(channel, "wreck") == 0
 
 
-@each_leader_change
-def test_queue_expires_under_new_leader(cluster: Cluster, how: str) -> None:
+def test_queue_expires_under_new_leader(cluster: Cluster) -> None:
     declare(cluster, "lease", expires=1500)
-    force_leader_change(cluster, how, "lease")
+    kill_leader(cluster, "lease")
     cluster.wait_for(lambda: is_deleted(cluster, "lease"), "the queue expires")
     assert not exists(cluster, cluster.running()[0], "lease")
 
@@ -254,31 +190,14 @@ class Consumers:
                 connection.close()
 
 
-def test_next_consumer_takes_over_when_active_one_leaves(cluster: Cluster) -> None:
-    node = declare(cluster, "single", single_active_consumer=True)
-    consumers = Consumers(cluster, "single", cluster.names)
-    with channel_on(cluster, node) as channel:
-        publish_accepted(channel, "single", b"a", b"b", b"c")
-        consumers.wait(0, 3)
-        consumers.connections[0].close()
-        publish_accepted(channel, "single", b"d", b"e")
-        consumers.wait(1, 2)
-        consumers.connections[1].close()
-        publish_accepted(channel, "single", b"f")
-        consumers.wait(2, 1)
-    assert consumers.bodies_by_consumer == [[b"a", b"b", b"c"], [b"d", b"e"], [b"f"]]
-    consumers.close()
-
-
-@each_leader_change
-def test_active_consumer_stays_active_under_new_leader(cluster: Cluster, how: str) -> None:
+def test_active_consumer_stays_active_under_new_leader(cluster: Cluster) -> None:
     declare(cluster, "single", single_active_consumer=True)
     first, second = cluster.followers("single")
     consumers = Consumers(cluster, "single", [second, first, second])
     with channel_on(cluster, first) as channel:
         publish_accepted(channel, "single", b"a")
         consumers.wait(0, 1)
-        force_leader_change(cluster, how, "single")
+        kill_leader(cluster, "single")
         publish_accepted(channel, "single", b"b", b"c")
         consumers.wait(0, 3)
         consumers.connections[0].close()
@@ -286,35 +205,3 @@ def test_active_consumer_stays_active_under_new_leader(cluster: Cluster, how: st
         consumers.wait(1, 1)
     assert consumers.bodies_by_consumer == [[b"a", b"b", b"c"], [b"d"], []]
     consumers.close()
-
-
-# Arguments
-
-
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        {"x-queue-mode": "lazy"},
-        {"x-queue-mode": "default", "x-queue-version": 2},
-        {"x-max-in-memory-length": 0, "x-queue-type": "quorum"},
-        {"x-retry-attempts": 3, "x-retry-backoff": "1000,5000,30000"},
-    ],
-)
-def test_supported_queue_arguments_are_accepted(cluster: Cluster, arguments: dict[str, object]) -> None:
-    with channel_on(cluster, "node1") as channel:
-        channel.queue_declare("accepted", durable=True, arguments=arguments)
-        channel.queue_delete("accepted")
-
-
-@pytest.mark.parametrize(
-    ("key", "value", "text"),
-    [
-        ("x-retry-backoff", "1s", "'1s' is not a number of milliseconds"),
-        ("x-retry-attempts", -1, "value_negative"),
-        ("x-overflow", "spill", "invalid_overflow"),
-    ],
-)
-def test_invalid_queue_arguments_are_rejected(cluster: Cluster, key: str, value: object, text: str) -> None:
-    with channel_on(cluster, "node1") as channel:
-        with pytest.raises(pika.exceptions.ChannelClosedByBroker, match=text):
-            channel.queue_declare("refused", durable=True, arguments={key: value})

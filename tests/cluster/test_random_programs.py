@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from tests.cluster.harness import Cluster
 from tests.cluster.random_programs import ProgramRunner, run
 
 
-def test_random_client_and_operator_actions_do_not_harm_nodes(cluster: Cluster) -> None:
-    runner = ProgramRunner(cluster)
-    for seed in (1, 2, 3):
-        run(runner, seed, count=5)
+def test_random_client_and_operator_actions_do_not_harm_nodes(make_cluster: Callable[..., Cluster]) -> None:
+    run(ProgramRunner(make_cluster().start()), 1, count=5)

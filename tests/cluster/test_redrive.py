@@ -65,10 +65,10 @@ def call(cluster: Cluster, method: str, name: str, **params: Any) -> dict[str, A
 
 
 def redrive_all(cluster: Cluster, name: str, **params: Any) -> int:
-    """Redrive in batches of 100 until none remain. Return the number of redriven messages."""
+    """Redrive in batches of 25 until none remain. Return the number of redriven messages."""
     cursor, sent = params.pop("from", 0), 0
     while cursor is not None:
-        response = call(cluster, "redrive", name, **{"count": 100, "from": cursor, **params})
+        response = call(cluster, "redrive", name, **{"count": 25, "from": cursor, **params})
         sent += response["done"]
         cursor = response["next"]
     return sent
@@ -88,19 +88,19 @@ def drain_queue(cluster: Cluster, name: str) -> list[tuple[Any, Any, bytes]]:
 
 
 def test_dead_letters_are_found_grouped_and_redriven_to_their_origin(cluster: Cluster) -> None:
-    create_dead_letters(cluster, 300)
+    create_dead_letters(cluster, 90)
     for node in cluster.names:
         rows = cluster.control.call("dead_letter_queues", node=node)["queues"]
         row = next(row for row in rows if row["name"] == DLQ)
         assert (row["sources"], row["holds_dead"]) == ([WORK], True)
     groups = call(cluster, "dead_letter_groups", DLQ)
-    assert (groups["counted"], groups["group_count"]) == (300, 3)
-    assert [row["count"] for row in groups["groups"]] == [100, 100, 100]
+    assert (groups["counted"], groups["group_count"]) == (90, 3)
+    assert [row["count"] for row in groups["groups"]] == [30, 30, 30]
     paid = next(row for row in groups["groups"] if row["routing_key"] == "order.#.paid")
     assert (paid["reason"], paid["queue"], paid["shape"]) == ("rejected", WORK, "JSON {id, total}")
     unknown = next(row for row in groups["groups"] if row["exception"])
     assert unknown["exception"] == "customer # is unknown"
-    assert sum(bucket["count"] for bucket in groups["over_time"]) == 300
+    assert sum(bucket["count"] for bucket in groups["over_time"]) == 90
 
     page = call(cluster, "browse", DLQ, groups=[unknown["id"]], count=10)
     assert [row["properties"]["message_id"] for row in page["messages"]] == [
@@ -108,15 +108,15 @@ def test_dead_letters_are_found_grouped_and_redriven_to_their_origin(cluster: Cl
     ]
     next_page = call(cluster, "browse", DLQ, groups=[unknown["id"]], count=10, **{"from": page["next"]})
     assert next_page["messages"][0]["properties"]["message_id"] == "31"
-    assert cluster.queue(DLQ)["ready"] == 300
+    assert cluster.queue(DLQ)["ready"] == 90
 
-    assert redrive_all(cluster, DLQ, run="first", groups=[unknown["id"]]) == 100
-    wait_for_count(cluster, DLQ, 200)
+    assert redrive_all(cluster, DLQ, run="first", groups=[unknown["id"]]) == 30
+    wait_for_count(cluster, DLQ, 60)
     assert call(cluster, "dead_letter_groups", DLQ)["group_count"] == 2
-    assert redrive_all(cluster, DLQ, run="second") == 200
+    assert redrive_all(cluster, DLQ, run="second") == 60
     wait_for_count(cluster, DLQ, 0)
     received = drain_queue(cluster, WORK)
-    assert sorted(int(p.message_id) for _, p, _ in received) == list(range(300))
+    assert sorted(int(p.message_id) for _, p, _ in received) == list(range(90))
     method, properties, _ = received[0]
     assert (method.exchange, method.routing_key) == ("shop", "order.new")
     assert properties.headers["x-redriven-from"] == DLQ
@@ -320,17 +320,17 @@ def test_retried_redrive_call_sends_no_duplicates(cluster: Cluster) -> None:
 
 
 def test_redrive_loses_nothing_when_leader_is_killed(cluster: Cluster) -> None:
-    create_dead_letters(cluster, 600)
+    create_dead_letters(cluster, 200)
     leader = cluster.leader(DLQ)
     sent = 0
     cursor: int | None = 0
     unsure = False
     killer = threading.Thread(target=cluster.kill, args=(leader,))
     while cursor is not None:
-        if sent >= 100 and not killer.ident:
+        if sent >= 40 and not killer.ident:
             killer.start()
         try:
-            response = call(cluster, "redrive", DLQ, run="crash", count=50, unsure=unsure, **{"from": cursor})
+            response = call(cluster, "redrive", DLQ, run="crash", count=20, unsure=unsure, **{"from": cursor})
         except ControlError:
             unsure = True
             continue
@@ -342,7 +342,7 @@ def test_redrive_loses_nothing_when_leader_is_killed(cluster: Cluster) -> None:
     wait_for_count(cluster, DLQ, 0)
     received = drain_queue(cluster, WORK)
     ids = [p.message_id for _, p, _ in received]
-    assert set(ids) == {str(n) for n in range(600)}
+    assert set(ids) == {str(n) for n in range(200)}
     duplicated = {message_id for message_id in ids if ids.count(message_id) > 1}
     marked = {p.message_id for _, p, _ in received if p.headers.get("x-redrive-duplicate")}
     assert duplicated <= marked

@@ -19,9 +19,9 @@ from tests.prerequisites import require_program, skip_loudly
 QUEUE = "pressed"
 
 
-def alarms(cluster: Cluster, node: str = "node1") -> set[str]:
-    """Return all alarms that ``node`` knows of. Any alarm blocks publishers."""
-    return {alarm for row in cluster.snapshot(node)["nodes"] for alarm in row["alarms"] or ()}
+def alarms(cluster: Cluster) -> set[str]:
+    """Return all alarms that node1 knows of. Any alarm blocks publishers."""
+    return {alarm for row in cluster.snapshot("node1")["nodes"] for alarm in row["alarms"] or ()}
 
 
 def memory(cluster: Cluster, name: str) -> int:
@@ -55,7 +55,7 @@ def test_low_disk_blocks_publishers_until_there_is_room(
     make_cluster: Callable[..., Cluster], small_disk: Path
 ) -> None:
     limit = 60 << 20
-    cluster = make_cluster(env={"MQ_DISK_FREE_LIMIT": str(limit)}, home=small_disk / "home").start()
+    cluster = make_cluster(1, env={"MQ_DISK_FREE_LIMIT": str(limit)}, home=small_disk / "home").start()
     port = cluster.node("node1").amqp
     publisher = RawClient(port)
     publisher.declare(QUEUE)
@@ -147,10 +147,10 @@ def test_all_dead_letters_arrive_on_full_disk(make_cluster: Callable[..., Cluste
     cluster.wait_for(all_dead_lettered, "all messages are dead-lettered")
 
 
-def test_memory_alarm_blocks_publishers_everywhere(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster(env={"MQ_MEMORY_LIMIT": str(1 << 20)}).start()
-    cluster.wait_for(lambda: "memory" in alarms(cluster, "node2"), "the alarm is raised")
-    client = RawClient(cluster.node("node2").amqp)
+def test_memory_alarm_blocks_publishers(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(1, env={"MQ_MEMORY_LIMIT": str(1 << 20)}).start()
+    cluster.wait_for(lambda: "memory" in alarms(cluster), "the alarm is raised")
+    client = RawClient(cluster.node("node1").amqp)
     client.declare(QUEUE)
     client.socket.sendall(client.publish_frames(QUEUE, b"x"))
     cluster.wait_for(

@@ -54,6 +54,7 @@ def start_traffic(ports: list[int]) -> Traffic:
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", ports[0])) as connection:
         connection.channel().queue_declare("orders", durable=True)
     traffic = Traffic("orders")
+    traffic.window = 5
     for port in ports:
         traffic.consume([port])
         traffic.publish([port])
@@ -155,9 +156,19 @@ def test_a_later_rotation_supersedes_an_earlier_one(make_cluster: Callable[..., 
             earlier._step(step)
 
 
-def test_the_console_follows_a_rotation_without_a_restart(tmp_path: Path) -> None:
+SHORTEN_AUDIT_INTERVAL_SCRIPT = """
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
+task = PeriodicTask.objects.get(name="export audit head")
+task.interval = IntervalSchedule.objects.create(every=1, period="seconds")
+task.save()
+"""
+
+
+def test_the_console_follows_a_rotation_without_a_restart(tmp_path: Path, migrated: Path) -> None:
     home = tmp_path / "home"
-    stack = RunProcess(home, free_base_port(3), free_port())
+    home.mkdir()
+    shutil.copy(migrated, home / "console.sqlite3")
+    stack = RunProcess(home, free_base_port(1), free_port(), MQ_NODES="1")
     try:
         stack.wait_until_up()
         log = home / "logs" / "worker.log"
@@ -165,6 +176,7 @@ def test_the_console_follows_a_rotation_without_a_restart(tmp_path: Path) -> Non
         for credential in ("console-password", "secret"):
             manage(home, "cluster", "rotate", credential)
         start = len(log.read_text())
+        manage(home, "shell", "--command", SHORTEN_AUDIT_INTERVAL_SCRIPT)
         # Beat sends this task and the worker runs it, so both have logged in with the new password.
         until(lambda: "audit head" in log.read_text()[start:], "the periodic audit task runs")
         assert "; restarting in " not in (home / "logs" / "supervisor.log").read_text()

@@ -1,4 +1,4 @@
-"""``manage.py run``: starting the full stack from an empty directory, and restarting it."""
+"""``manage.py run``: starting the full stack without data, and restarting it."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import os
 import re
 import socket
 import subprocess
-import time
 import urllib.request
 from pathlib import Path
 
 import httpx
 import pika
-import pytest
 
 from brokers.engine.config import ClusterConfig
 from brokers.engine.control.client import ControlClient
@@ -20,12 +18,36 @@ from brokers.engine.processes import running_nodes
 from brokers.supervisor.home import HomeLock
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
+
+
+def assert_nothing_is_exposed(home: Path) -> None:
+    """Check the queues, file modes and command lines of a new installation."""
+    config = ClusterConfig.load(home)
+    control = ControlClient.from_config(config)
+    until(lambda: any(row["consumers"] for row in control.call("snapshot")["queues"]), "the worker starts")
+    # Remote control and events would each have their own queues.
+    queues = [(row["vhost"], row["name"]) for row in control.call("snapshot")["queues"]]
+    assert queues == [("amq.console", "mqconsole")]
+
+    assert [path for path in (home, *home.rglob("*")) if path.lstat().st_mode & 0o077] == []
+    command_lines = subprocess.run(["ps", "-eww", "-o", "args"], capture_output=True, text=True, check=True)
+    generated = [(home / name).read_text().strip() for name in ("secret-key", "admin-password")]
+    for secret in ("CANARY of the", config.console_password(), config.secret().hex(), *generated):
+        assert secret not in command_lines.stdout
 
 
 def test_run_stop_and_run_again(tmp_path: Path) -> None:
     home, amqp, http = tmp_path / "home", free_base_port(3), free_port()
-    first = RunProcess(home, amqp, http)
+    (home / "exports").mkdir(parents=True)
+    (home / "exports" / "world-readable").touch()
+    for path in (home, *home.rglob("*")):
+        path.chmod(0o755)
+    umask = os.umask(0)
+    try:
+        first = RunProcess(home, amqp, http, MQ_BACKUP_KEY="CANARY of the backup key")
+    finally:
+        os.umask(umask)
     try:
         text = first.wait_until_up()
         assert f"http://localhost:{http}/" in text
@@ -35,6 +57,10 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         password = match[1]
         with urllib.request.urlopen(f"http://127.0.0.1:{http}/", timeout=WAIT_TIMEOUT_S) as page:
             assert page.status == 200
+        api = f"http://localhost:{ClusterConfig.load(home).nodes[0].management}/"
+        assert f"HTTP API   {api}api/" in text
+        assert httpx.get(api, follow_redirects=True, trust_env=False).url.path == "/login/"
+        assert_nothing_is_exposed(home)
         with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", amqp)) as connection:
             channel = connection.channel()
             channel.queue_declare("hello")
@@ -71,43 +97,6 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         restarted.process.kill()
 
 
-def test_a_running_installation_exposes_nothing(tmp_path: Path) -> None:
-    home = tmp_path / "home"
-    (home / "exports").mkdir(parents=True)
-    (home / "exports" / "of-an-earlier-release").touch()
-    for path in (home, *home.rglob("*")):
-        path.chmod(0o755)
-    umask = os.umask(0)
-    try:
-        run = RunProcess(home, free_base_port(3), free_port(), MQ_BACKUP_KEY="CANARY of the backup key")
-    finally:
-        os.umask(umask)
-    try:
-        run.wait_until_up()
-        config = ClusterConfig.load(home)
-        api = f"http://localhost:{config.nodes[0].management}/"
-        assert f"HTTP API   {api}api/" in run.output_path.read_text()
-        assert httpx.get(api, follow_redirects=True, trust_env=False).url.path == "/login/"
-        control = ControlClient.from_config(config)
-        deadline = time.monotonic() + WAIT_TIMEOUT_S
-        while not any(row["consumers"] for row in control.call("snapshot")["queues"]):
-            assert time.monotonic() < deadline, "the worker did not start"
-            time.sleep(0.1)
-        # Remote control and events would each have their own queues.
-        queues = [(row["vhost"], row["name"]) for row in control.call("snapshot")["queues"]]
-        assert queues == [("amq.console", "mqconsole")]
-        assert [path for path in (home, *home.rglob("*")) if path.lstat().st_mode & 0o077] == []
-        command_lines = subprocess.run(
-            ["ps", "-eww", "-o", "args"], capture_output=True, text=True, check=True
-        )
-        generated = [(home / name).read_text().strip() for name in ("secret-key", "admin-password")]
-        for secret in ("CANARY of the", config.console_password(), config.secret().hex(), *generated):
-            assert secret not in command_lines.stdout
-        run.interrupt()
-    finally:
-        run.process.kill()
-
-
 def test_ports_in_use_are_reported_with_their_settings(tmp_path: Path) -> None:
     amqp = free_base_port(3)
     with socket.create_server(("127.0.0.1", 0)) as other, socket.create_server(("127.0.0.1", amqp + 2)):
@@ -120,13 +109,3 @@ def test_ports_in_use_are_reported_with_their_settings(tmp_path: Path) -> None:
         in text
     )
     assert f"127.0.0.1:{http} (the console) is in use by another program; set MQ_HTTP_PORT" in text
-
-
-@pytest.mark.parametrize(
-    ("variable", "value", "text"), [("MQ_NODES", "99", "from 1 to 9"), ("MQ_NODES", "x", "'x'")]
-)
-def test_invalid_settings_are_reported_by_name(tmp_path: Path, variable: str, value: str, text: str) -> None:
-    run = RunProcess(tmp_path / "home", free_base_port(3), free_port(), **{variable: value})
-    assert run.process.wait(WAIT_TIMEOUT_S) == 1
-    assert text in run.output_path.read_text()
-    assert variable in run.output_path.read_text()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pika
@@ -14,6 +14,9 @@ import pytest
 from tests.cluster.clients import get
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
+
+NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1")
+"""Generating an RSA key takes up to a second."""
 
 
 class Authority:
@@ -25,7 +28,7 @@ class Authority:
         self.cert = folder / "ca.pem"
         self._key = folder / "ca.key"
         _openssl(
-            *("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2"),
+            *("req", "-x509", *NEW_KEY, "-nodes", "-days", "2"),
             *("-subj", "/CN=Test Authority", "-keyout", str(self._key), "-out", str(self.cert)),
         )
 
@@ -33,7 +36,7 @@ class Authority:
         base_path = self._folder / subject.replace("/", "_")
         request, key, cert = (base_path.with_suffix(suffix) for suffix in (".csr", ".key", ".pem"))
         _openssl(
-            *("req", "-newkey", "rsa:2048", "-nodes", "-subj", subject),
+            *("req", *NEW_KEY, "-nodes", "-subj", subject),
             *("-addext", "subjectAltName=IP:127.0.0.1", "-keyout", str(key), "-out", str(request)),
         )
         _openssl(
@@ -47,16 +50,17 @@ def _openssl(*arguments: str) -> None:
     subprocess.run(["openssl", *arguments], check=True, capture_output=True)
 
 
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path / "ca")
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("tls") / "ca")
 
 
-@pytest.fixture
-def tls_cluster(authority: Authority, make_cluster: Callable[..., Cluster]) -> Cluster:
-    cert, key = authority.issue("/CN=127.0.0.1")
+@pytest.fixture(scope="module")
+def tls_cluster(authority: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    cert, key = authority.issue("/CN=node")
     environment = {"MQ_TLS_CERT": str(cert), "MQ_TLS_KEY": str(key), "MQ_TLS_CA": str(authority.cert)}
-    return make_cluster(env=environment).start()
+    with Cluster(tmp_path_factory.mktemp("tls") / "home", env=environment) as cluster:
+        yield cluster.start()
 
 
 def connect(
@@ -151,7 +155,7 @@ def test_certificates_are_reloaded_without_dropping_connections(
         path.with_suffix(".new").replace(path)
         cluster.wait_for(lambda: cluster.log_path("node1").read_text().count(message) > count, message)
 
-    for truncated_or_mismatched in (new_cert.read_bytes()[:500], new_cert.read_bytes()):
+    for truncated_or_mismatched in (new_cert.read_bytes()[:300], new_cert.read_bytes()):
         write(cert, truncated_or_mismatched, "Keeping the previous TLS certificate")
         connect(cluster, 0, authority, old_client, external=False).close()
     write(key, new_key.read_bytes(), "Reloaded the TLS certificate")

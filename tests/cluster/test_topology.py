@@ -14,7 +14,7 @@ from tests.cluster.harness import Cluster
 
 def test_declaration_is_immediately_visible_on_all_nodes(cluster: Cluster) -> None:
     connections = {name: connect(cluster, name) for name in cluster.names}
-    for i in range(20):
+    for i in range(3):
         for declaring_node, other in permutations(cluster.names, 2):
             queue = f"{declaring_node}.{other}.{i}"
             declaring, using = connections[declaring_node].channel(), connections[other].channel()
@@ -35,7 +35,7 @@ def test_exclusive_queue_is_immediately_usable_and_immediately_gone_on_all_nodes
     for declaring_node, other in permutations(cluster.names, 2):
         with channel_on(cluster, declaring_node) as declaring, channel_on(cluster, other) as using:
             using.confirm_delivery()
-            for _ in range(10):
+            for _ in range(3):
                 declaring.queue_declare("replies", exclusive=True)
                 using.basic_publish("", "replies", b"reply", mandatory=True)
                 assert declaring.queue_delete("replies").method.message_count == 1

@@ -14,7 +14,7 @@ from brokers.engine.control.rows import Queue
 from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
-from tests.cluster.test_queue_limits import declare, force_leader_change, publish_accepted
+from tests.cluster.test_queue_limits import declare, kill_leader, publish_accepted
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
@@ -47,7 +47,7 @@ def test_pause_survives_the_loss_of_the_leader(cluster: Cluster) -> None:
     assert (paused.paused, paused.paused_by, paused.pause_reason) == ("operator", "ana", "migration")
     with channel_on(cluster, node) as channel:
         publish_accepted(channel, "held", b"a")
-        force_leader_change(cluster, "kill", "held")
+        kill_leader(cluster, "held")
         assert channel.basic_get("held")[0] is None
         assert call(cluster, "queue_at_leader", "held") == paused
         assert call(cluster, "resume_queue", "held") is None

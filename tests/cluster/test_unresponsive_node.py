@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from functools import partial
 
 from tests.bench.rawclient import RawClient, method, short
@@ -15,8 +14,7 @@ QUEUE = "orders"
 GET_EMPTY = (60, 72)
 
 
-def test_other_nodes_deliver_while_leader_is_paused(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster().start()
+def test_other_nodes_deliver_while_leader_is_paused(cluster: Cluster) -> None:
     RawClient(cluster.node("node1").amqp).declare(QUEUE)
     traffic = Traffic(QUEUE)
     leader = cluster.leader(QUEUE)
@@ -36,10 +34,7 @@ def test_other_nodes_deliver_while_leader_is_paused(make_cluster: Callable[..., 
     traffic.finish().check()
 
 
-def test_resumed_leader_does_not_deliver_settled_messages(
-    make_cluster: Callable[..., Cluster],
-) -> None:
-    cluster = make_cluster().start()
+def test_resumed_leader_does_not_deliver_settled_messages(cluster: Cluster) -> None:
     client = RawClient(cluster.node("node1").amqp)
     client.declare(QUEUE)
     client.confirm()

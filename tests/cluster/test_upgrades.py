@@ -83,6 +83,7 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
         ports = [cluster.node(name).amqp for name in cluster.names]
         RawClient(ports[0]).declare("orders")
         traffic = Traffic("orders")
+        traffic.window = 10
         traffic.publish(ports, pause=0.02)
         traffic.consume(ports[1:])
         cluster.upgrade(next_release, machines=1)

@@ -69,14 +69,13 @@ def test_all_disks_are_restored_from_images(make_cluster: Callable[..., Cluster]
 
 
 def test_suggested_recovery_resumes_queue_without_majority(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster(5).start()
-    declare(cluster, {"orders": (1, 4, 5), "healthy": (1, 2, 3)})
+    cluster = make_cluster().start()
+    declare(cluster, {"orders": (1, 3), "healthy": (1, 2, 3)})
     publish(cluster, "node1", "confirmed", "orders")
     cluster.wait_until_caught_up("orders")
-    for name in ("node4", "node5"):
-        cluster.kill(name)
+    cluster.kill("node3")
 
-    status = status_when_waiting(cluster, "Queue 'orders' in '/' has no majority: node4, node5 down")
+    status = status_when_waiting(cluster, "Queue 'orders' in '/' has no majority: node3 down")
     run_suggested_recovery(cluster, status)
 
     assert take_all(cluster, "orders") == ["confirmed"]

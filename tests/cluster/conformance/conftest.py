@@ -2,7 +2,7 @@
 
 pika runs in every position: on the leader of the scenario's durable queues, on a follower, and on a follower
 with a leadership transfer in the middle (``place.fail_over``). The other libraries behave the same in every
-position, so they run only in the last.
+position, so they run only in the last. Because they cover it, CI runs pika only on the leader.
 
 The whole folder shares one cluster, one driver process per library, and one connection per driver and node.
 """
@@ -30,8 +30,8 @@ from tests.timeouts import WAIT_TIMEOUT_S
 HERE = Path(__file__).parent
 CLIENT_POSITIONS = (
     ("pika", "leader"),
-    ("pika", "follower"),
-    ("pika", "failover"),
+    pytest.param(("pika", "follower"), marks=pytest.mark.extended),
+    pytest.param(("pika", "failover"), marks=pytest.mark.extended),
     ("amqplib", "failover"),
     pytest.param(("java", "failover"), marks=pytest.mark.java),
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import sqlite3
 import ssl
@@ -75,8 +76,10 @@ class Container:
 
 
 @pytest.fixture(scope="module")
-def container(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Container]:
+def container(tmp_path_factory: pytest.TempPathFactory, migrated: Path) -> Iterator[Container]:
     folder = tmp_path_factory.mktemp("container")
+    (folder / "home").mkdir()
+    shutil.copy(migrated, folder / "home" / "console.sqlite3")
     console_port = free_port()
     (folder / "password").write_text(f"{LOCAL_PASSWORD}\n")
     run = RunProcess(

@@ -48,12 +48,14 @@ def test_request_is_rejected(api: httpx.Client, name: str) -> None:
 
 
 def test_messages_are_not_size_limited_or_recorded(api: httpx.Client, cluster: Cluster) -> None:
-    assert api.put("queues/%2F/q", json={}).status_code == 201
-    assert api.post(PUBLISH, json={**MESSAGE, "payload": LARGE}).json() == {"routed": True}
+    earlier = cluster.control.call("client_acts", {"since": 0})["rows"]
+    assert api.put("queues/%2F/large", json={}).status_code == 201
+    message = {**MESSAGE, "routing_key": "large", "payload": LARGE}
+    assert api.post(PUBLISH, json=message).json() == {"routed": True}
     get = {"count": 10**15, "ackmode": "ack_requeue_false", "encoding": "auto"}
-    assert [message["payload"] for message in api.post("queues/%2F/q/get", json=get).json()] == [LARGE]
+    assert [message["payload"] for message in api.post("queues/%2F/large/get", json=get).json()] == [LARGE]
     rows = cluster.control.call("client_acts", {"since": 0})["rows"]
-    assert {row["resource"] for row in rows if row["name"] == "HTTP API"} == {"queue"}
+    assert {row["resource"] for row in rows if row["name"] == "HTTP API" and row not in earlier} == {"queue"}
 
 
 def test_label_that_is_not_utf_8_does_not_fail_a_scrape() -> None:

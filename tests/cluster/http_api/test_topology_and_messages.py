@@ -7,7 +7,7 @@ from typing import Any
 
 import httpx
 
-from tests.cluster.clients import channel_on, connect, count, get
+from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 
@@ -165,13 +165,13 @@ def test_only_administrators_see_virtual_hosts_without_permissions(
 
 
 def test_console_vhost_is_unreachable(api: httpx.Client, cluster: Cluster) -> None:
-    with connect(
-        cluster, "node1", ("amq.console", cluster.config.console_password()), "amq.console"
-    ) as connection:
-        connection.channel().queue_declare("tasks", durable=True)
-    assert {item["vhost"] for item in api.get("exchanges").json() + api.get("bindings").json()} == {"/"}
-    assert api.put("queues/amq.console/q").json() == {"error": "not_found", "reason": "vhost_not_found"}
-    assert api.delete("queues/amq.console/tasks").status_code == 404
+    login = ("amq.console", cluster.config.console_password())
+    with channel_on(cluster, "node1", login, "amq.console") as channel:
+        channel.queue_declare("tasks", durable=True)
+        assert {item["vhost"] for item in api.get("exchanges").json() + api.get("bindings").json()} == {"/"}
+        assert api.put("queues/amq.console/q").json() == {"error": "not_found", "reason": "vhost_not_found"}
+        assert api.delete("queues/amq.console/tasks").status_code == 404
+        channel.queue_delete("tasks")  # Resetting the cluster leaves this virtual host unchanged.
 
 
 def test_exclusive_queues_and_vhost_limits_apply(api: httpx.Client, cluster: Cluster) -> None:

@@ -199,6 +199,7 @@ def test_exclusive_queue_is_locked_to_its_connection(cluster: Cluster, client: C
         ({"x-single-active-consumer": 1}, "x-single-active-consumer", "{unacceptable_type,signedint}"),
         ({"x-delivery-limit": "many"}, "x-delivery-limit", '"expected integer, got longstr"'),
         ({"x-queue-mode": "eager"}, "x-queue-mode", "invalid_queue_mode"),
+        ({"x-retry-attempts": -1}, "x-retry-attempts", "{value_negative,-1}"),
     ],
 )
 def test_invalid_arguments(
@@ -227,6 +228,10 @@ def test_valid_arguments(client: Client) -> None:
                 "x-single-active-consumer": True,
                 "x-delivery-limit": 20,
                 "x-queue-mode": "lazy",
+                "x-queue-version": 2,
+                "x-max-in-memory-length": 0,
+                "x-retry-attempts": 3,
+                "x-retry-backoff": "1000,5000,30000",
                 "x-unknown": {"anything": [1, None]},
             },
         )
