@@ -101,15 +101,16 @@ def context(chromium: Browser, axe: str) -> Iterator[BrowserContext]:
     context.close()
 
 
-def test_every_page_is_accessible(console: Console, context: BrowserContext) -> None:
+@pytest.mark.parametrize("variant", ["wide, dark", pytest.param("phone, light", marks=pytest.mark.extended)])
+def test_every_page_is_accessible(console: Console, context: BrowserContext, variant: str) -> None:
     create_sample_data(console)
     try:
-        _check_every_page(console, context)
+        _check_every_page(console, context, variant)
     finally:
         console.run_code(CLEANUP_SCRIPT)
 
 
-def _check_every_page(console: Console, context: BrowserContext) -> None:
+def _check_every_page(console: Console, context: BrowserContext, variant: str) -> None:
     page = context.new_page()
     errors: list[str] = []
     page.on("pageerror", lambda error: errors.append(str(error)))
@@ -119,20 +120,20 @@ def _check_every_page(console: Console, context: BrowserContext) -> None:
     common_layout, _ = Counter(map(_layout_of, crawled.values())).most_common(1)[0]
     names = sorted(crawled, key=lambda name: _layout_of(crawled[name]) != common_layout)
     problems = []
-    for variant, (size, theme, rules) in VARIANTS.items():
-        page.set_viewport_size(size)
-        page.emulate_media(color_scheme=theme)
-        _open(page, console, crawled[names[0]])
-        for name in names:
-            if _layout_of(crawled[name]) == common_layout:
-                swap_content(page, crawled[name])
-            else:
-                _open(page, console, crawled[name])
-            page_problems = [*map(str, find_violations(page, *rules)), *errors]
-            errors.clear()
-            if (overflow_px := page.evaluate("document.documentElement.scrollWidth - innerWidth")) > 0:
-                page_problems.append(f"{overflow_px} px wider than the screen")
-            problems += [f"{name} {crawled[name].url}, {variant}: {problem}" for problem in page_problems]
+    size, theme, rules = VARIANTS[variant]
+    page.set_viewport_size(size)
+    page.emulate_media(color_scheme=theme)
+    _open(page, console, crawled[names[0]])
+    for name in names:
+        if _layout_of(crawled[name]) == common_layout:
+            swap_content(page, crawled[name])
+        else:
+            _open(page, console, crawled[name])
+        page_problems = [*map(str, find_violations(page, *rules)), *errors]
+        errors.clear()
+        if (overflow_px := page.evaluate("document.documentElement.scrollWidth - innerWidth")) > 0:
+            page_problems.append(f"{overflow_px} px wider than the screen")
+        problems += [f"{name} {crawled[name].url}: {problem}" for problem in page_problems]
     assert not problems, "\n".join(problems)
     assert len(crawled) > 60
 

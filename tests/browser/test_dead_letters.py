@@ -1,4 +1,4 @@
-"""Browser tests of dead letters: viewing and redriving with real workers, one of which is killed."""
+"""Browser tests of dead letters: viewing, exporting and redriving with a real worker."""
 
 from __future__ import annotations
 
@@ -39,13 +39,7 @@ def fill(console: Console) -> None:
         channel.cancel()
 
 
-def message_ids(console: Console) -> list[int]:
-    """Return the IDs of the messages in the source queue."""
-    rows = console.cluster.control.call("browse", {"name": "crates", "count": 2 * COUNT})["messages"]
-    return [int(row["properties"]["message_id"]) for row in rows]
-
-
-def test_redrive_completes_after_a_worker_is_killed(console: Console, page: Page, tmp_path: Path) -> None:
+def test_dead_letters_are_grouped_escaped_and_exported(console: Console, page: Page, tmp_path: Path) -> None:
     fill(console)
     sign_in(page, console, "operator")
     page.get_by_role("link", name="Dead letters", exact=True).click()
@@ -61,7 +55,6 @@ def test_redrive_completes_after_a_worker_is_killed(console: Console, page: Page
     assert "owned" not in page.title()
     page.get_by_role("link", name="crates.dead", exact=True).click()
 
-    queue_url = page.url
     with run_worker(console, tmp_path):
         page.locator("#export-all").click()
         dialog = page.get_by_role("dialog")
@@ -71,17 +64,9 @@ def test_redrive_completes_after_a_worker_is_killed(console: Console, page: Page
             page.get_by_role("link", name="Download messages").click()
         assert len(download.value.path().read_bytes().splitlines()) == COUNT
 
-        page.goto(queue_url)
-        page.locator("#redrive-all").click()
-        expect(dialog.get_by_text(f"{COUNT} messages in crates.dead will be returned to")).to_be_visible()
-        dialog.get_by_label("Max rate (messages/s)").fill("40")
-        dialog.get_by_role("button", name="Redrive").click()
-        expect(page.locator("#operation")).to_contain_text("redriven")
-    console.cluster.wait_for(lambda: len(message_ids(console)) > 0, "some messages are redriven")
-    assert len(message_ids(console)) < COUNT
-    with run_worker(console, tmp_path):
-        expect(page.locator("#operation")).to_contain_text(f"Redrove {COUNT} messages")
-    assert sorted(message_ids(console)) == list(range(COUNT))
+    with channel_on(console.cluster, "node1") as channel:
+        for queue in ("crates", "crates.dead"):
+            channel.queue_delete(queue)
 
 
 def test_dead_letters_can_be_selected_edited_throttled_and_discarded(

@@ -44,11 +44,16 @@ def run_demo_command(stack: Stack, *arguments: str) -> subprocess.CompletedProce
     )
 
 
-@pytest.fixture
-def overview(stack: Stack, page: Page) -> Page:
-    """The overview page of a running demo, signed in as the administrator."""
+@pytest.fixture(scope="module")
+def demo(stack: Stack) -> None:
+    """The command succeeds while the demo is running."""
     result = run_demo_command(stack)
     assert result.returncode == 0, result.stderr
+
+
+@pytest.fixture
+def overview(stack: Stack, demo: None, page: Page) -> Page:
+    """The overview page of a running demo, signed in as the administrator."""
     page.goto(stack.url)
     page.locator("[name=username]").fill(ADMIN[0])
     page.locator("[name=password]").fill(ADMIN[1])
@@ -127,6 +132,7 @@ def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     )
 
 
+@pytest.mark.extended
 def test_bad_deployment_opens_the_breaker_and_recovers(stack: Stack, overview: Page) -> None:
     page = overview
     with at_most_clicks(page, 2):
@@ -142,7 +148,7 @@ def test_bad_deployment_opens_the_breaker_and_recovers(stack: Stack, overview: P
     )
 
 
-def test_traffic_resumes_after_the_collector_is_killed(stack: Stack, overview: Page) -> None:
+def test_traffic_resumes_after_the_collector_is_killed(stack: Stack, demo: None) -> None:
     stack.kill("collector")
     backlog = stack.cluster.queue(shop.PAYMENTS, shop.VHOST)["messages"]
     stack.cluster.wait_for(

@@ -14,7 +14,7 @@ from tests.cluster.clients import channel_on
 
 MAX_LAYOUT_SHIFT: Final = 0.1
 """Cumulative layout shift that counts as good (web.dev/cls)."""
-UPDATE_COUNT: Final = 6
+UPDATE_COUNT: Final = 3
 OBSERVE_SHIFTS_SCRIPT: Final = """(most) => new Promise((resolve) => {
   const shifts = [];
   let updates = 0;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import httpx
@@ -15,7 +16,9 @@ from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
 TIMEOUT_MS = 1000 * WAIT_TIMEOUT_S
 
 
-def test_guest_signs_in_sees_live_updates_and_is_warned(page: Page, tmp_path: Path) -> None:
+def test_guest_signs_in_sees_live_updates_and_is_warned(page: Page, tmp_path: Path, migrated: Path) -> None:
+    (tmp_path / "home").mkdir()
+    shutil.copy(migrated, tmp_path / "home" / "console.sqlite3")
     amqp = free_base_port(1)
     port = NodeConfig.from_amqp_port(amqp, 1, "node1", "127.0.0.1").management
     run = RunProcess(

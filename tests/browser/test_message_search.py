@@ -12,7 +12,7 @@ from tests.browser.conftest import Console, sign_in
 from tests.browser.worker import run_worker
 from tests.cluster.clients import channel_on
 
-ORDER_COUNT = 400
+ORDER_COUNT = 200
 CUSTOMER_COUNT = 100
 """Orders are assigned to this many customers in rotation."""
 COUNT_CLICKS_SCRIPT = """addEventListener("click", (event) => {

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pika
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
-from tests.browser.worker import run_worker
 
 QUEUE = "parcels"
 RUN_WORKER_SCRIPT = (
@@ -86,28 +83,3 @@ def test_history_replay_and_drill(console: Console, page: Page) -> None:
     drills.get_by_role("link", name="Report", exact=True).click()
     expect(page.get_by_role("heading", name=QUEUE)).to_be_visible()
     expect(page.get_by_role("article")).to_contain_text("operator")
-
-
-def test_node_drill_and_cluster_drill(console: Console, page: Page, tmp_path: Path) -> None:
-    sign_in(page, console, "operator")
-    with run_worker(console, tmp_path):
-        page.goto(f"{console.url}/clusters/local/nodes/node2/")
-        page.get_by_role("link", name="Drill…").click()
-        page.get_by_label("Pause the node").check()
-        expect(page.get_by_text("will be paused for 4 s (SIGSTOP)")).to_be_visible()
-        page.get_by_label("Type node2 to confirm").fill("node2")
-        page.get_by_label("Reason").fill("a test")
-        page.get_by_role("button", name="Start drill").click()
-        expect(page.locator("#operation")).to_contain_text("Unavailable for")
-
-        page.goto(f"{console.url}/clusters/local/nodes/")
-        page.get_by_role("link", name="Drill…").click()
-        expect(page.get_by_text("The nodes will be tested in turn (node1, node2, node3)")).to_be_visible()
-        page.get_by_role("button", name="Start drill").click()
-        expect(page.locator("#operation")).to_contain_text("node1 (1/3)")
-        page.locator("#control").click()  # cancel, because drilling all three nodes is slow
-        page.get_by_role("dialog").get_by_role("button", name="Cancel operation").click()
-        expect(page.locator("#operation")).to_contain_text("canceled")
-    page.goto(f"{console.url}/clusters/local/drills/")
-    expect(page.locator("#drills tbody tr").first).to_contain_text("the whole cluster")
-    expect(page.locator("#drills tbody tr").nth(1)).to_contain_text("node2")

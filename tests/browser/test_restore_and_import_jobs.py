@@ -13,8 +13,7 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import PASSWORD, Console, sign_in
-from tests.browser.test_backups import ARCHIVE_SCRIPT, RUN_WORKER_SCRIPT
-from tests.browser.test_notifications import FIRE_ALERTS_SCRIPT
+from tests.browser.test_backups import RUN_WORKER_SCRIPT
 from tests.cluster.clients import channel_on
 from tests.notification_receivers import Webhook
 
@@ -29,6 +28,18 @@ EXPIRE_AUTHENTICATION_SCRIPT: Final = (
     "session = SessionStore({!r})\n"
     "session[AUTHENTICATED_AT_KEY] = 0\n"
     "session.save()"
+)
+DELETE_ARCHIVE_SCRIPT: Final = (
+    "from django.core.management import call_command\n"
+    "from brokers.models import Archive\n"
+    "call_command('archive', 'off')\n"
+    "Archive.objects.all().delete()"
+)
+FIRE_ALERT_SCRIPT: Final = (
+    "from monitoring.notifications import outbox, sender\n"
+    "from tests.console.notification_factories import fire_alert\n"
+    "outbox.enqueue([fire_alert('node7')])\n"
+    "sender.deliver_due()"
 )
 SIGN_IN_HEADERS: Final = {"HX-Retarget": "#sign-in"}
 
@@ -77,10 +88,7 @@ def test_restore_a_deleted_queue(console: Console, page: Page) -> None:
             reauthenticate(page)
             finish_operation(console, page, "Restored 7 messages and created 2 definitions.")
     finally:
-        console.run_code(
-            ARCHIVE_SCRIPT.format("off")
-            + "\nfrom brokers.models import Archive\nArchive.objects.all().delete()"
-        )
+        console.run_code(DELETE_ARCHIVE_SCRIPT)
     with channel_on(console.cluster, "node1") as channel:
         channel.confirm_delivery()
         channel.queue_declare("invoices", durable=True, arguments=arguments)
@@ -120,7 +128,7 @@ def test_alert_to_a_webhook_without_losing_input(console: Console, page: Page) -
             page.get_by_role("combobox", name="Time zone").fill("UTC")
             page.get_by_role("button", name="Save and send test").click()
             expect(page.get_by_text("Test notification delivered to on call")).to_be_visible()
-            console.run_code(FIRE_ALERTS_SCRIPT)
+            console.run_code(FIRE_ALERT_SCRIPT)
             assert "firing" in [notification["event"] for notification in hook.notifications]
     finally:
         console.run_code(

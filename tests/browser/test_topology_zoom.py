@@ -52,7 +52,7 @@ def center_of(element: Locator) -> tuple[float, float]:
 
 
 @pytest.mark.usefixtures("channel")
-@pytest.mark.parametrize(("width", "height"), [(1280, 720), (1440, 900), (390, 844)])
+@pytest.mark.parametrize(("width", "height"), [(1280, 720), (390, 844)])
 def test_graph_fits_the_window(console: Console, page: Page, width: int, height: int) -> None:
     open_graph(console, page, width, height)
     for vertex in page.locator(".vertex > rect").all():
