@@ -15,6 +15,8 @@ from tests.containers.podman import Podman
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 NODE = "rabbit@rabbit1"
 
 

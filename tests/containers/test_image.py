@@ -71,6 +71,7 @@ def snapshot(directory: Path) -> dict[Path, tuple[int, int, int, int]]:
     return {path: (s.st_uid, s.st_mode, s.st_size, s.st_ctime_ns) for path, s in statuses.items()}
 
 
+@pytest.mark.extended
 def test_make_image_builds_the_image_with_its_health_check_and_version(podman: Podman) -> None:
     require_program("make", "make")
     images.product_image()  # Its layers are reused.
@@ -87,6 +88,7 @@ def test_make_image_builds_the_image_with_its_health_check_and_version(podman: P
     assert RELEASE in podman.output("run", "--rm", "--network=none", "made", "mqconsole", "--version")
 
 
+@pytest.mark.extended
 def test_a_compose_file_for_rabbitmq_works_with_only_the_image_changed(
     podman: Podman, image: str, docker_host: str, tmp_path: Path
 ) -> None:
@@ -160,6 +162,7 @@ def test_without_settings_guest_connects_and_the_tools_work_for_root(
     assert broker.exec("test", "-e", "/run/secrets/ca-bundle", check=False).returncode == 1
 
 
+@pytest.mark.extended
 def test_a_restricted_pod_keeps_its_messages(podman: Podman, image: str, tmp_path: Path) -> None:
     """Use a read-only root without /tmp, an unknown UID, an fsGroup, service links and a memory limit."""
     volume, group = tmp_path / "volume", 2000
@@ -198,6 +201,7 @@ def test_a_restricted_pod_keeps_its_messages(podman: Podman, image: str, tmp_pat
     assert stat.S_IMODE((volume / "mqconsole" / "secret-key").stat().st_mode) == 0o600
 
 
+@pytest.mark.extended
 def test_a_mounted_configuration_directory_overrides_the_defaults(
     podman: Podman, image: str, tmp_path: Path
 ) -> None:
@@ -226,6 +230,7 @@ def test_a_mounted_configuration_directory_overrides_the_defaults(
     assert "started TLS (SSL) listener on 0.0.0.0:5671" in broker.logs()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mount_point", "env"), [("/var/lib/rabbitmq/mnesia", {}), ("/data", {"RABBITMQ_MNESIA_BASE": "/data"})]
 )
@@ -248,6 +253,7 @@ def test_root_takes_over_a_bind_mount_in_the_place_of_rabbitmqs_data(
     assert "persisted" in second.exec("rabbitmqctl", "list_vhosts").stdout
 
 
+@pytest.mark.extended
 @pytest.mark.rabbitmq
 def test_a_volume_with_rabbitmqs_data_is_refused_and_left_unchanged(
     podman: Podman, image: str, tmp_path: Path
@@ -270,6 +276,7 @@ def test_a_volume_with_rabbitmqs_data_is_refused_and_left_unchanged(
     assert snapshot(volume) == before
 
 
+@pytest.mark.extended
 def test_a_derived_image_provisions_a_detached_server_and_restarts_it(podman: Podman, image: str) -> None:
     steps = [
         "! rabbitmqctl stop",

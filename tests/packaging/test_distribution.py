@@ -139,6 +139,7 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
         "XDG_DATA_HOME": "",
         "PATH": str(venv / "bin"),
         "MQ_HOME": "",
+        "MQ_NODES": "1",
         "DATABASE_URL": "",
     }
     env |= {"MQ_ADMIN_PASSWORD": ADMIN[1], "MQ_BACKUPS": "my-backups", "PYTHONDONTWRITEBYTECODE": ""}
@@ -149,7 +150,7 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     assert str(data) in execute("mqconsole", "--help", cwd=workdir, env=env)
     assert not list(home.iterdir())
 
-    amqp_port, http_port = free_base_port(3), free_port()
+    amqp_port, http_port = free_base_port(1), free_port()
     url = f"http://localhost:{http_port}"
     run = RunProcess(tmp_path / "run", amqp_port, http_port, ("mqconsole", "run"), workdir, **env)
     try:
@@ -188,6 +189,7 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     assert list_files(venv) == installed_files
 
 
+@pytest.mark.extended
 def test_documented_install_commands_work(venv: Path, tmp_path: Path) -> None:
     source = copy_source(tmp_path)
     blocks = re.findall(r"```sh\n(.*?)```", (source / "docs" / "install.md").read_text(), re.DOTALL)

@@ -24,8 +24,8 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 SMOKE_MODULES: Final = (
     *("test_definitions", "test_differential", "test_history", "test_management_api", "test_message_safety"),
-    *("test_rabbitmq_backups", "test_rabbitmq_dead_letters", "test_rabbitmq_message_backups"),
-    *("test_rabbitmq_tail", "test_rabbitmq_tasks", "test_rabbitmq_topology"),
+    *("test_rabbitmq_backups", "test_rabbitmq_dead_letters", "test_rabbitmq_tail", "test_rabbitmq_tasks"),
+    "test_rabbitmq_topology",
 )
 """The modules whose RabbitMQ tests run in CI. Those of the others belong to the extended tier."""
 

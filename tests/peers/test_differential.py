@@ -20,6 +20,10 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 VHOST = "differential"
 FIRST_SEED, SEED_COUNT = map(int, os.environ.get("DIFFERENTIAL", "0:5").split(":"))
+SEEDS = [
+    pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
+    for index in range(SEED_COUNT)
+]
 
 
 @pytest.fixture(scope="module")
@@ -36,12 +40,13 @@ def runner(nodes: Cluster, rabbits: Callable[[Release], RabbitCluster]) -> Itera
     nodes.control.call("delete_vhost", {"name": VHOST})
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEED_COUNT))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_both_brokers_agree(runner: Runner, seed: int) -> None:
     mismatch = runner.find_unexplained(Generator(seed).program())
     assert mismatch is None, f"replay with DIFFERENTIAL={seed}:1; the shrunk program is:\n{mismatch}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=lambda difference: difference.name)
 def test_each_deliberate_difference_still_exists(runner: Runner, difference: Difference) -> None:
     mismatch = runner.compare(difference.example, CAREFUL_PAUSE_S)
