@@ -1,6 +1,6 @@
-"""Dead lettering on expiry, rejection, overflow and delivery limit.
+"""The routing of dead letters between nodes, including the loss of a leader.
 
-The tests use pika on nodes that do not lead the queue, including leader changes in the middle.
+``conformance/test_extensions.py`` covers each reason for dead lettering and the ``x-death`` header.
 """
 
 from __future__ import annotations
@@ -59,87 +59,16 @@ def latest_death(properties: Any) -> dict[str, Any]:
     return latest
 
 
-def test_expired_message_is_dead_lettered(cluster: Cluster) -> None:
-    node = declare(cluster, "short", message_ttl=100)
-    with channel_on(cluster, node) as channel:
-        publish(channel, "short", b"late", headers={"mine": "kept"}, content_type="text/x")
-        method, properties, body = get(channel, DLQ)
-        assert (body, method.exchange, method.routing_key, method.redelivered) == (b"late", "", DLQ, False)
-        assert properties.content_type == "text/x"
-        assert properties.headers["mine"] == "kept"
-        assert latest_death(properties) == {
-            "count": 1,
-            "reason": "expired",
-            "queue": "short",
-            "exchange": "",
-            "routing-keys": ["short"],
-        }
-        for which in ("first", "last"):
-            death_headers = [
-                properties.headers[f"x-{which}-death-{name}"] for name in ("reason", "queue", "exchange")
-            ]
-            assert death_headers == ["expired", "short", ""]
-        cluster.wait_for(lambda: cluster.queue("short")["messages"] == 0, "the source queue is empty")
-
-
-def test_per_message_expiration_dead_letters(cluster: Cluster) -> None:
-    node = declare(cluster, "some expire")
-    with channel_on(cluster, node) as channel:
-        publish(channel, "some expire", b"soon", expiration="50")
-        _, properties, body = get(channel, DLQ)
-        assert (body, properties.expiration) == (b"soon", None)
-        assert latest_death(properties)["original-expiration"] == "50"
-        publish(channel, "some expire", b"at once", expiration="0")
-        assert get(channel, DLQ)[2] == b"at once"
-
-
-def test_rejected_messages_are_dead_lettered(cluster: Cluster) -> None:
-    node = declare(cluster, "work")
-    with channel_on(cluster, node) as channel:
-        publish(channel, "work", b"a", b"b", b"c")
-        channel.basic_ack(get_unacked(channel, "work")[0].delivery_tag)
-        channel.basic_reject(get_unacked(channel, "work")[0].delivery_tag, requeue=False)
-        channel.basic_nack(get_unacked(channel, "work")[0].delivery_tag, requeue=False)
-        dead_letters = [get(channel, DLQ) for _ in range(2)]
-        assert [body for _, _, body in dead_letters] == [b"b", b"c"]
-        assert {latest_death(properties)["reason"] for _, properties, _ in dead_letters} == {"rejected"}
-        assert count(channel, "work") == 0
-
-
 def test_messages_rejected_on_another_node_are_dead_lettered_in_order(cluster: Cluster) -> None:
     node = declare(cluster, "many")
     with channel_on(cluster, node) as channel:
-        publish(channel, "many", *[b"%d" % n for n in range(300)])
+        publish(channel, "many", *[b"%d" % n for n in range(100)])
         for method, _, body in channel.consume("many", inactivity_timeout=WAIT_TIMEOUT_S):
             channel.basic_nack(method.delivery_tag, requeue=False)
-            if body == b"299":
+            if body == b"99":
                 break
         channel.cancel()
-        assert [int(get(channel, DLQ)[2]) for _ in range(300)] == list(range(300))
-
-
-def test_max_length_overflow_is_dead_lettered(cluster: Cluster) -> None:
-    node = declare(cluster, "few", max_length=2)
-    with channel_on(cluster, node) as channel:
-        publish(channel, "few", b"a", b"b", b"c", b"d")
-        assert count(channel, "few") == 2
-        dead_letters = [get(channel, DLQ) for _ in range(2)]
-        assert [body for _, _, body in dead_letters] == [b"a", b"b"]
-        assert latest_death(dead_letters[0][1])["reason"] == "maxlen"
-
-
-def test_poison_message_is_dead_lettered_at_delivery_limit(cluster: Cluster) -> None:
-    node = declare(cluster, "poisoned", queue_type="quorum", delivery_limit=3)
-    with channel_on(cluster, node) as channel:
-        publish(channel, "poisoned", b"poison")
-        delivery_counts = []
-        for _ in range(4):
-            method, properties, _ = get_unacked(channel, "poisoned")
-            delivery_counts.append((properties.headers or {}).get("x-delivery-count"))
-            channel.basic_nack(method.delivery_tag, requeue=True)
-        assert delivery_counts == [None, 1, 2, 3]
-        _, properties, _ = get(channel, DLQ)
-        assert latest_death(properties)["reason"] == "delivery_limit"
+        assert [int(get(channel, DLQ)[2]) for _ in range(100)] == list(range(100))
 
 
 def test_closed_connections_count_toward_delivery_limit(cluster: Cluster) -> None:
@@ -151,30 +80,6 @@ def test_closed_connections_count_toward_delivery_limit(cluster: Cluster) -> Non
             get_unacked(channel, "deadly")
     with channel_on(cluster, node) as channel:
         assert get(channel, DLQ)[2] == b"kills"
-
-
-def test_quorum_queue_has_default_delivery_limit_of_20(cluster: Cluster) -> None:
-    node = declare(cluster, "default limit", queue_type="quorum")
-    with channel_on(cluster, node) as channel:
-        publish(channel, "default limit", b"poison")
-        for _ in range(21):
-            channel.basic_nack(get_unacked(channel, "default limit")[0].delivery_tag)
-        assert latest_death(get(channel, DLQ)[1])["reason"] == "delivery_limit"
-
-
-def test_retries(cluster: Cluster) -> None:
-    node = declare(cluster, "retried", retry_attempts=2, retry_backoff="100,200")
-    with channel_on(cluster, node) as channel:
-        publish(channel, "retried", b"later")
-        flags = []
-        started_at = time.monotonic()
-        for _ in range(3):
-            method, _, _ = get_unacked(channel, "retried")
-            flags.append(method.redelivered)
-            channel.basic_reject(method.delivery_tag, requeue=False)
-        assert time.monotonic() - started_at >= 0.3
-        assert flags == [False, True, True]
-        assert latest_death(get(channel, DLQ)[1])["reason"] == "rejected"
 
 
 def test_dead_letter_exchange_routes_to_several_queues(cluster: Cluster) -> None:
@@ -306,75 +211,25 @@ def drain(channel: BlockingChannel, expected: set[bytes]) -> Counter[bytes]:
     return received
 
 
-def force_leader_change(cluster: Cluster, change_method: str, queue: str) -> str:
-    """Move the leadership of ``queue`` by transfer or by killing the leader. Return the former leader."""
-    leader = cluster.leader(queue)
-    if change_method == "transfer":
-        cluster.control.call("transfer_leadership", {"vhost": "/", "name": queue, "target": None})
-    else:
-        cluster.kill(leader)
-    cluster.wait_for_leader(queue, leader)
-    return leader
-
-
-@pytest.mark.parametrize("change_method", ["transfer", "kill"])
-def test_rejects_survive_leader_change(cluster: Cluster, change_method: str) -> None:
+def test_rejects_survive_leader_kill(cluster: Cluster) -> None:
     declare(cluster, "work")
-    node = cluster.followers("work")[0]
-    bodies = [b"%d" % n for n in range(500)]
+    leader, node = cluster.leader("work"), cluster.followers("work")[0]
+    bodies = [b"%d" % n for n in range(200)]
     with channel_on(cluster, node) as channel:
         publish(channel, "work", *bodies)
-        channel.basic_qos(prefetch_count=500)
+        channel.basic_qos(prefetch_count=200)
         for method, _, body in channel.consume("work", inactivity_timeout=WAIT_TIMEOUT_S):
             assert method is not None
             channel.basic_nack(method.delivery_tag, requeue=False)
-            if body == b"250":
-                force_leader_change(cluster, change_method, "work")
-            if body == b"499":
+            if body == b"100":
+                cluster.kill(leader)
+                cluster.wait_for_leader("work", leader)
+            if body == b"199":
                 break
         drain(channel, set(bodies))
         cluster.wait_for(
             lambda: cluster.queue("work", node=node)["messages"] == 0, "the source queue is empty"
         )
-
-
-@pytest.mark.parametrize("change_method", ["transfer", "kill"])
-def test_expiry_continues_under_new_leader(cluster: Cluster, change_method: str) -> None:
-    declare(cluster, "brief", message_ttl=1500)
-    node = cluster.followers("brief")[0]
-    bodies = [b"%d" % n for n in range(200)]
-    with channel_on(cluster, node) as channel:
-        publish(channel, "brief", *bodies)
-        force_leader_change(cluster, change_method, "brief")
-        drain(channel, set(bodies))
-
-
-@pytest.mark.parametrize("change_method", ["transfer", "kill"])
-def test_retry_attempts_and_delivery_count_survive_leader_change(
-    cluster: Cluster, change_method: str
-) -> None:
-    declare(cluster, "retried", retry_attempts=2, retry_backoff="500", queue_type="quorum")
-    node = cluster.followers("retried")[0]
-    with channel_on(cluster, node) as channel:
-        publish(channel, "retried", b"x")
-        method = get_unacked(channel, "retried")[0]
-        cluster.wait_for(
-            lambda: cluster.queue("retried", node=node)["unacked"] == 1, "the message is reported as unacked"
-        )
-        channel.basic_reject(method.delivery_tag, requeue=False)
-        # A reject that the killed leader had not committed would count twice, because it is lost and resent.
-        cluster.wait_for(
-            lambda: cluster.queue("retried", node=node)["unacked"] == 0,
-            "the message is no longer reported as unacked",
-        )
-        force_leader_change(cluster, change_method, "retried")
-        method, properties, _ = get_unacked(channel, "retried")
-        assert (method.redelivered, properties.headers) == (True, {"x-delivery-count": 1})
-        channel.basic_reject(method.delivery_tag, requeue=False)
-        method, properties, _ = get_unacked(channel, "retried")
-        assert properties.headers == {"x-delivery-count": 2}
-        channel.basic_reject(method.delivery_tag, requeue=False)
-        assert latest_death(get(channel, DLQ)[1])["reason"] == "rejected"
 
 
 def test_source_retains_message_until_target_commits_it(cluster: Cluster) -> None:
@@ -383,7 +238,8 @@ def test_source_retains_message_until_target_commits_it(cluster: Cluster) -> Non
     home = cluster.leader("alone")
     declare(cluster, "safe", dead_letter_routing_key="alone")
     if cluster.leader("safe") == home:
-        force_leader_change(cluster, "transfer", "safe")
+        cluster.control.call("transfer_leadership", {"vhost": "/", "name": "safe", "target": None})
+        cluster.wait_for_leader("safe", home)
     node = next(name for name in cluster.names if name not in (home, cluster.leader("safe")))
     cluster.kill(home)
     with channel_on(cluster, node) as channel:

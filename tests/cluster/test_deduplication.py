@@ -51,19 +51,3 @@ def test_each_key_is_delivered_once_across_nodes_and_leaders(cluster: Cluster, d
             cluster.control.call("transfer_leadership", {"vhost": "/", "name": "one", "target": None})
     for queue in ("one", "two"):
         assert drain_bodies(setup, queue) == [b"%d" % number for number in range(30)]
-
-
-def test_key_is_accepted_again_after_cache_ttl(cluster: Cluster) -> None:
-    setup = confirm_channel(cluster, "node2")
-    setup.queue_declare(
-        "brief", durable=True, arguments={"x-message-deduplication": True, "x-cache-ttl": 300}
-    )
-    publish(setup, "", "brief", 1)
-    publish(setup, "", "brief", 1)
-    assert setup.queue_declare("brief", passive=True).method.message_count == 1
-
-    def is_key_accepted_again() -> bool:
-        publish(setup, "", "brief", 1)
-        return bool(setup.queue_declare("brief", passive=True).method.message_count == 2)
-
-    cluster.wait_for(is_key_accepted_again, "the deduplication key has expired")

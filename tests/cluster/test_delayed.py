@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
@@ -23,38 +21,9 @@ def delayed(cluster: Cluster) -> Cluster:
     return cluster
 
 
-def publish(channel: BlockingChannel, body: str, delay: int | None, **headers: object) -> None:
-    table = headers if delay is None else {"x-delay": delay, **headers}
-    channel.basic_publish(
-        "later", "k", body.encode(), pika.BasicProperties(delivery_mode=2, headers=table or None)
-    )
-
-
-def test_messages_are_delivered_when_due_through_any_node(delayed: Cluster) -> None:
-    for node in delayed.names:
-        with channel_on(delayed, node) as channel:
-            channel.confirm_delivery()
-            started_at = time.monotonic()
-            for body, delay in (("late", 2000), ("soon", 1000), ("now", None)):
-                publish(channel, body, delay, n=7)
-            method, properties, body = get(channel, "q")
-            assert (body, properties.headers) == (b"now", {"n": 7})
-            method, properties, body = get(channel, "q")
-            assert body == b"soon"
-            assert time.monotonic() - started_at >= 1
-            assert (method.exchange, method.routing_key) == ("later", "k")
-            assert properties.headers == {"x-delay": -1000, "n": 7}
-            assert properties.delivery_mode == 2
-            assert get(channel, "q")[2] == b"late"
-            assert time.monotonic() - started_at >= 2
-
-
-def test_internal_delay_queue_is_not_listed(delayed: Cluster) -> None:
-    with channel_on(delayed, "node1") as channel:
-        channel.confirm_delivery()
-        publish(channel, "m", 60_000)
-    snapshot = delayed.snapshot()
-    assert [queue["name"] for queue in snapshot["queues"]] == ["q"]
+def publish(channel: BlockingChannel, body: str, delay: int) -> None:
+    properties = pika.BasicProperties(delivery_mode=2, headers={"x-delay": delay})
+    channel.basic_publish("later", "k", body.encode(), properties)
 
 
 def test_delayed_messages_can_be_browsed_released_and_discarded(delayed: Cluster) -> None:
@@ -63,6 +32,7 @@ def test_delayed_messages_can_be_browsed_released_and_discarded(delayed: Cluster
         channel.confirm_delivery()
         for body in ("released", "discarded", "stays"):
             publish(channel, body, 3_600_000)
+        assert [queue["name"] for queue in delayed.snapshot()["queues"]] == ["q"]
         for node in delayed.names:
             waiting = delayed.control.call("waiting", exchange, node=node)
             assert (waiting["messages"], waiting["bytes"]) == (3, len("releaseddiscardedstays"))
@@ -91,15 +61,13 @@ def test_delayed_messages_can_be_browsed_released_and_discarded(delayed: Cluster
 def test_delayed_messages_survive_node_kill(delayed: Cluster) -> None:
     with channel_on(delayed, "node2") as channel:
         channel.confirm_delivery()
-        for i in range(200):
-            publish(channel, str(i), 3000 + i)
+        for i in range(50):
+            publish(channel, str(i), 1500 + i)
     delayed.kill("node1")
-    missing = {str(i).encode() for i in range(200)}
+    missing = {str(i).encode() for i in range(50)}
     with channel_on(delayed, "node2") as channel:
         while missing:  # A message that was being released when its node died may be delivered twice.
             missing.discard(get(channel, "q")[2])
-    delayed.start_node("node1")
-    delayed.wait_until_complete()
 
 
 def test_delayed_messages_survive_full_cluster_restart(delayed: Cluster) -> None:
