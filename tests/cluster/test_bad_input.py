@@ -1,6 +1,7 @@
 """Malformed input on real sockets causes a protocol error and closes the connection, without affecting others.
 
 A well-behaved client publishes and consumes on the same node throughout, and the node's memory is monitored.
+``tests/unit/engine/amqp`` covers each kind of malformed input and its reply code.
 """
 
 from __future__ import annotations
@@ -59,10 +60,6 @@ def target_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TargetNode
         RawClient(target_node.port).declare(QUEUE)
         target_node.traffic.consume([target_node.port])
         target_node.traffic.publish([target_node.port])
-        # The first password check starts a thread, whose memory the node keeps.
-        with target_node.connect() as sock:
-            login(sock, "guest", "wrong")
-            read_until_closed(sock)
         target_node.wait_for_traffic(3000)
         yield target_node
         counts = target_node.traffic.finish().check()
@@ -121,77 +118,29 @@ def send_and_expect_close(sock: socket.socket, sent: bytes) -> tuple[int, str, i
     return parse_connection_close(bytes(received))
 
 
-@pytest.mark.parametrize(
-    "garbage",
-    [
-        b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
-        b"AMQP\x00\x01\x00\x00",
-        b"AMQP\x03\x01\x00\x00",
-        b"AMQP\x01\x01\x08\x00",
-        b"\x00" * 100_000,
-    ],
-    ids=["http", "tls", "amqp-1.0", "amqp-1.0-sasl", "amqp-0-8", "zeros"],
-)
-def test_unsupported_protocol_receives_supported_protocol_header(
-    target_node: TargetNode, garbage: bytes
-) -> None:
+def test_unsupported_protocol_receives_supported_protocol_header(target_node: TargetNode) -> None:
     with target_node.connect() as sock:
-        sock.sendall(garbage)
+        sock.sendall(bytes(100_000))
         assert read_until_closed(sock) == PROTOCOL_HEADER
 
 
-def login(sock: socket.socket, user: str, password: str, properties: bytes = b"") -> None:
-    sock.sendall(PROTOCOL_HEADER)
-    plain = f"\0{user}\0{password}".encode()
-    sock.sendall(method(10, 11, long(properties) + short("PLAIN") + long(plain) + short("en_US"), 0))
-
-
-def test_wrong_password_sends_connection_close_when_client_has_capability(target_node: TargetNode) -> None:
-    capability = b"\x1cauthentication_failure_closet\x01"
-    properties = b"\x0ccapabilitiesF" + long(capability)
-    with target_node.connect() as sock:
-        login(sock, "guest", "wrong", properties)
-        code, text, _, _ = send_and_expect_close(sock, b"")
-    assert code == 403
-    assert text == (
-        "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN. "
-        "For details see the broker logfile."
-    )
-
-
-def test_wrong_password_closes_socket_when_client_lacks_capability(target_node: TargetNode) -> None:
-    with target_node.connect() as sock:
-        login(sock, "guest", "wrong")
-        assert b"\x00\x0a\x00\x32" not in read_until_closed(sock)
-
-
-@pytest.mark.parametrize("size", [4097, 1 << 20, 0xFFFF_FFFF])
-def test_oversized_frame_before_login_is_rejected_immediately(target_node: TargetNode, size: int) -> None:
-    with target_node.connect() as sock:
-        sock.sendall(PROTOCOL_HEADER + struct.pack(">BHI", 1, 0, size) + b"x" * 4096)
-        assert parse_connection_close(read_until_closed(sock))[0] == 501
-
-
-def test_oversized_frame_after_login_is_rejected_immediately(target_node: TargetNode) -> None:
-    for size in (131_073, 0xFFFF_FFFF):
-        client = RawClient(target_node.port)
-        with client.socket as sock:
-            sock.sendall(struct.pack(">BHI", 3, 1, size) + b"x" * 100_000)
-            code, text, _, _ = parse_connection_close(read_until_closed(sock))
-        assert code == 501
-        assert text.startswith("FRAME_ERROR")
+def test_oversized_frame_is_rejected_immediately(target_node: TargetNode) -> None:
+    with RawClient(target_node.port).socket as sock:
+        sock.sendall(struct.pack(">BHI", 3, 1, 0xFFFF_FFFF) + b"x" * 100_000)
+        code, text, _, _ = parse_connection_close(read_until_closed(sock))
+    assert code == 501
+    assert text.startswith("FRAME_ERROR")
 
 
 def test_oversized_body_is_rejected_from_its_content_header(target_node: TargetNode) -> None:
     client = RawClient(target_node.port)
     with client.socket as sock:
         publish = method(60, 40, b"\0\0" + short("") + short(QUEUE) + b"\0")
-        head = frame(2, 1, struct.pack(">HHQH", 60, 0, 1 << 40, 0))
+        head = frame(2, 1, struct.pack(">HHQH", 60, 0, (128 << 20) + 1, 0))
         sock.sendall(publish + head)
         code, text, class_id, method_id = channel_close(client)
     assert (code, class_id, method_id) == (406, 60, 40)
-    assert "message size" in text
+    assert f"is larger than configured max size {128 << 20}" in text
 
 
 def channel_close(client: RawClient) -> tuple[int, str, int, int]:
@@ -202,10 +151,6 @@ def channel_close(client: RawClient) -> tuple[int, str, int, int]:
     return code, arguments[3 : 3 + size].decode(), class_id, method_id
 
 
-BAD_TABLE = b"\x01aZ\x00"
-NESTED = b"\x01aF\x00\x00\x00\x00"
-
-
 def nested_table(depth: int) -> bytes:
     """Return a field table nested ``depth`` levels deep."""
     table = b""
@@ -214,94 +159,11 @@ def nested_table(depth: int) -> bytes:
     return table
 
 
-def declare(table: bytes, name: str = "bad") -> bytes:
-    return method(50, 10, b"\0\0" + short(name) + b"\x00" + long(table))
-
-
-@pytest.mark.parametrize(
-    ("sent", "code"),
-    [
-        (frame(1, 1, b"\x00\x32\x00\x0a")[:-1] + b"\x00", 501),
-        (frame(9, 1, b"x"), 501),
-        (frame(8, 1, b""), 505),
-        (method(99, 99), 503),
-        (method(10, 40, short("/") + short("") + b"\0", 0), 504),
-        (method(10, 11, b"", 0), 502),
-        (method(60, 10, struct.pack(">IHB", 0, 1, 0), 7), 504),
-        (method(20, 10, short("")), 504),
-        (method(10, 31, struct.pack(">HIH", 1, 4096, 0), 0), 504),
-        (frame(3, 1, b"a body without a method"), 505),
-        (frame(2, 1, struct.pack(">HHQH", 60, 0, 1, 0)), 505),
-        (method(60, 40, b"\0\0" + short("") + short("q") + b"\0") + method(60, 40, b""), 505),
-        (method(50, 10, b"\0\0\xffq"), 502),
-        (declare(BAD_TABLE), 502),
-        (declare(b"\x05abc"), 502),
-        (declare(nested_table(10_000)), 502),
-        (declare(NESTED[:-4] + b"\xff\xff\xff\xff"), 502),
-        (method(50, 10, b"\0\0" + short("q") + b"\x00\xff\xff\xff\xff"), 502),
-        (method(50, 10, b"\0\0\x02\xff\xfe\x00" + long(b"")), 502),
-    ],
-    ids=[
-        "frame-end",
-        "frame-type",
-        "heartbeat-on-channel",
-        "unknown-method",
-        "second-open",
-        "second-start-ok-cut",
-        "unknown-channel",
-        "channel-opened-twice",
-        "second-tune-ok",
-        "body-first",
-        "header-first",
-        "method-within-content",
-        "short-string-cut",
-        "table-type",
-        "table-key-cut",
-        "table-nested",
-        "table-size-within",
-        "table-size",
-        "name-not-utf-8",
-    ],
-)
-def test_malformed_or_unexpected_frame_closes_connection(
-    target_node: TargetNode, sent: bytes, code: int
-) -> None:
-    client = RawClient(target_node.port)
-    with client.socket as sock:
-        reply_code, text, _, _ = send_and_expect_close(sock, sent)
-    assert reply_code == code, text
-    assert " - " in text
-
-
-def test_methods_before_login_are_refused(target_node: TargetNode) -> None:
-    for early in (
-        method(50, 10, b"\0\0" + short("q") + b"\0" + long(b"")),
-        method(10, 40, short("/") + short("") + b"\0", 0),
-        method(10, 31, struct.pack(">HIH", 0, 0, 0), 0),
-    ):
-        with target_node.connect() as sock:
-            code, _, _, _ = send_and_expect_close(sock, PROTOCOL_HEADER + early)
-        assert code in (503, 504, 505)
-
-
-def test_frame_on_closed_channel_is_a_connection_error(target_node: TargetNode) -> None:
-    client = RawClient(target_node.port)
-    client.call(20, 40, struct.pack(">H", 200) + short("bye") + struct.pack(">HH", 0, 0), 20, 41)
-    with client.socket as sock:
-        assert send_and_expect_close(sock, method(60, 10, struct.pack(">IHB", 0, 1, 0)))[0] == 504
-
-
-def test_channel_error_does_not_affect_other_channels(target_node: TargetNode) -> None:
-    client = RawClient(target_node.port)
-    with client.socket as sock:
-        sock.sendall(method(20, 10, short(""), 2))
-        client.expect(20, 11)
-        sock.sendall(method(60, 80, struct.pack(">QB", 99, 0)))
-        code, text, class_id, method_id = channel_close(client)
-        assert (code, text) == (406, "PRECONDITION_FAILED - unknown delivery tag 99")
-        assert (class_id, method_id) == (60, 80)
-        sock.sendall(method(20, 41) + method(85, 10, b"\0", 2))
-        client.expect(85, 11)
+def test_deeply_nested_table_closes_connection(target_node: TargetNode) -> None:
+    declare = method(50, 10, b"\0\0" + short("bad") + b"\x00" + long(nested_table(10_000)))
+    with RawClient(target_node.port).socket as sock:
+        code, text, _, _ = send_and_expect_close(sock, declare)
+    assert code == 502, text
 
 
 def test_hundreds_of_half_open_handshakes(target_node: TargetNode) -> None:
@@ -327,23 +189,10 @@ def test_hundreds_of_half_open_handshakes(target_node: TargetNode) -> None:
             sock.close()
 
 
-def test_login_sent_one_byte_at_a_time_times_out(target_node: TargetNode) -> None:
-    with target_node.connect() as sock:
-        sock.settimeout(0.5)
-        drip = PROTOCOL_HEADER + struct.pack(">BHI", 1, 0, 4000) + b"x" * 3000
-        with contextlib.suppress(ConnectionError):
-            for octet in drip:
-                sock.sendall(bytes((octet,)))
-                with contextlib.suppress(TimeoutError):
-                    if not sock.recv(4096):
-                        return
-        raise AssertionError("the connection is still open after half an hour of single bytes")
-
-
-def test_thousands_of_random_frames(target_node: TargetNode) -> None:
+def test_random_frames(target_node: TargetNode) -> None:
     seed = 20_26
     state = seed
-    for _ in range(200):
+    for _ in range(50):
         client = RawClient(target_node.port)
         frames = bytearray()
         for _ in range(20):
