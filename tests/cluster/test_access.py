@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pika
@@ -17,24 +17,11 @@ LOGIN = ("anna", "secret")
 CALLBACK = "http://testserver/callback"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def identity_provider() -> Iterator[Provider]:
     with run_provider() as running:
         running.register(CALLBACK)
         yield running
-
-
-@pytest.fixture(scope="module")
-def _cluster_of_module(
-    tmp_path_factory: pytest.TempPathFactory, identity_provider: Provider
-) -> Iterator[Cluster]:
-    environment = {
-        "MQ_OAUTH_ISSUER": identity_provider.url,
-        "MQ_OAUTH_RESOURCE_SERVER_ID": "console",  # The provider's audience is the client ID.
-        "MQ_OAUTH_ADDITIONAL_SCOPES_KEY": "groups",
-    }
-    with Cluster(tmp_path_factory.mktemp("access") / "home", env=environment) as cluster:
-        yield cluster.start()
 
 
 def add_user(cluster: Cluster) -> None:
@@ -90,13 +77,22 @@ def test_user_limits_count_across_nodes(cluster: Cluster) -> None:
     cluster.wait_for(lambda: connection_error() is None or None, "a channel can be opened")
 
 
-def test_oauth_token_is_accepted_narrowed_and_rejected(cluster: Cluster, identity_provider: Provider) -> None:
+def test_oauth_token_is_accepted_narrowed_and_rejected(
+    make_cluster: Callable[..., Cluster], identity_provider: Provider
+) -> None:
+    environment = {
+        "MQ_OAUTH_ISSUER": identity_provider.url,
+        "MQ_OAUTH_RESOURCE_SERVER_ID": "console",  # The provider's audience is the client ID.
+        "MQ_OAUTH_ADDITIONAL_SCOPES_KEY": "groups",
+    }
+    cluster = make_cluster(nodes=1, env=environment).start()
+
     def token(user: str, *scopes: str) -> str:
         identity_provider.sign_in(user, *(f"console.{scope}" for scope in scopes))
         return identity_provider.access_token(CALLBACK)
 
     scopes = ("configure:%2F/orders", "write:%2F/amq.default", "read:%2F/ord*")
-    connection = connect(cluster, "node2", ("", token("shop", *scopes)))
+    connection = connect(cluster, "node1", ("", token("shop", *scopes)))
     channel = consume_without_ack(cluster, connection)
     with pytest.raises(ChannelClosedByBroker, match="refused for user 'shop'"):
         connection.channel().queue_declare("payments")

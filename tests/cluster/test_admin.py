@@ -189,7 +189,10 @@ def test_topic_permissions(cluster: Cluster) -> None:
     assert call(cluster, "list_topic_permissions") == []
 
 
-def test_correct_password_works_after_failed_logins_are_throttled(cluster: Cluster) -> None:
+def test_correct_password_works_after_failed_logins_are_throttled(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster(nodes=1).start()  # On a shared cluster, the throttle would delay later tests.
     create_user(cluster)
     cluster.control.call("ping")
     for _ in range(8):

@@ -187,5 +187,3 @@ def test_history_survives_leader_kill(cluster: Cluster) -> None:
             lambda: events(rows(cluster, first=9)[0])[-1] == ("held", "two"),
             "the consumer's node has reported the unacked message",
         )
-    cluster.start_node(leader)
-    cluster.wait_until_complete()
