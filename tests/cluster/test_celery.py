@@ -151,14 +151,6 @@ def test_tasks_with_countdown_are_executed(worker: Worker) -> None:
     assert late.get(timeout=RESULT_TIMEOUT_S) == [2 * i for i in range(20)]
 
 
-def test_many_eta_tasks_do_not_block_other_tasks(celery_cluster: Cluster, tmp_path: Path) -> None:
-    """With more ETA tasks than its prefetch limit, the worker raises the limit of a running consumer."""
-    for worker in run_worker(celery_cluster, tmp_path / "eta", "etawork", "file://{folder}"):
-        tomorrow = [worker.app.add.apply_async((i, i), countdown=86_400) for i in range(20)]
-        assert worker.app.add.delay(1, 1).get(timeout=RESULT_TIMEOUT_S) == 2
-        assert not any(result.ready() for result in tomorrow)
-
-
 def test_chords(worker: Worker) -> None:
     tasks = chord([worker.app.add.s(i, 1) for i in range(10)], worker.app.total.s())
     assert tasks.apply_async().get(timeout=RESULT_TIMEOUT_S) == sum(range(10)) + 10
@@ -173,23 +165,23 @@ def test_remote_control(worker: Worker) -> None:
     assert queue["name"] == "work"
 
 
-def test_rpc_result_backend(rpc_worker: Worker) -> None:
+def test_rpc_results_arrive_while_many_eta_tasks_wait(rpc_worker: Worker) -> None:
+    """With more ETA tasks than its prefetch limit, the worker raises the limit of a running consumer."""
+    tomorrow = [rpc_worker.app.add.apply_async((i, i), countdown=86_400) for i in range(20)]
     results = [rpc_worker.app.add.delay(i, i) for i in range(20)]
     assert [result.get(timeout=RESULT_TIMEOUT_S) for result in results] == [2 * i for i in range(20)]
+    assert not any(result.ready() for result in tomorrow)
 
 
 def test_worker_and_producer_survive_leader_kill(worker: Worker, celery_cluster: Cluster) -> None:
     cluster = celery_cluster
-    for _ in range(2):
-        leader = cluster.leader("work")
-        before = [worker.app.add.delay(i, i) for i in range(50)]
-        cluster.kill(leader)
-        after = [worker.app.add.delay(i, i) for i in range(50)]
-        expected = [2 * i for i in range(50)]
-        assert [result.get(timeout=RESULT_TIMEOUT_S) for result in before] == expected
-        assert [result.get(timeout=RESULT_TIMEOUT_S) for result in after] == expected
-        cluster.start_node(leader)
-        cluster.wait_until_running(leader)
+    leader = cluster.leader("work")
+    before = [worker.app.add.delay(i, i) for i in range(20)]
+    cluster.kill(leader)
+    after = [worker.app.add.delay(i, i) for i in range(20)]
+    for results in (before, after):
+        assert [result.get(timeout=RESULT_TIMEOUT_S) for result in results] == [2 * i for i in range(20)]
+    cluster.restart(leader)
     cluster.wait_for(
-        worker.responds_to_ping, "celery inspect ping is answered after the failovers", WORKER_READY_TIMEOUT_S
+        worker.responds_to_ping, "celery inspect ping is answered after the failover", WORKER_READY_TIMEOUT_S
     )

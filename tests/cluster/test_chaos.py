@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.chaos import chaos
 from tests.cluster.chaos_machines import SharedClusterRunner
 from tests.cluster.machines import require_namespaces
@@ -17,6 +19,7 @@ def test_no_message_is_lost_under_random_faults(tmp_path: Path) -> None:
     chaos(tmp_path, 1, DURATION_S)
 
 
+@pytest.mark.soak
 def test_no_message_is_lost_when_second_machine_fails_during_replacement(tmp_path: Path) -> None:
     require_namespaces()
     with SharedClusterRunner() as runner:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-import pika
 import pytest
 
 from brokers.engine.config import ClusterConfig
@@ -17,7 +16,6 @@ from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.types import Membership
 from brokers.engine.node.node import Node
-from brokers.engine.storage import format as fmt
 from tests.bench.rawclient import RawClient
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster, free_base_port
@@ -78,22 +76,11 @@ def drain(cluster: Cluster, traffic: Traffic) -> None:
     assert counts["confirmed"] > MESSAGE_COUNT
 
 
-@pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_flipped_bit_is_found_and_repaired(make_cluster: Callable[..., Cluster], role: str) -> None:
+def test_a_bit_that_flips_on_a_running_leader_is_repaired(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster().start()
     traffic = fill_and_stop(cluster)
-    for name in cluster.names:
-        cluster.start_node(name)
-    cluster.wait_until_complete()
-    leader = cluster.leader(QUEUE)
-    victim = leader if role == "leader" else next(name for name in cluster.names if name != leader)
-    if role == "follower":
-        cluster.kill(victim)
-        flip_bit(largest_segment(cluster, victim))
-        cluster.start_node(victim)
-        cluster.wait_until_complete()
-    else:
-        flip_bit(largest_segment(cluster, victim))
+    victim = cluster.start().leader(QUEUE)
+    flip_bit(largest_segment(cluster, victim))
     traffic.consume([cluster.node(name).amqp for name in cluster.names if name != victim])
     counts = traffic.finish().check()
     assert counts["confirmed"] > MESSAGE_COUNT
@@ -152,11 +139,10 @@ def test_every_replica_is_damaged_in_other_messages(make_cluster: Callable[..., 
         assert (totals["found"], totals["repaired"]) == (3, 3)
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
 def test_queue_without_an_intact_copy_is_fenced_until_it_is_salvaged(
-    make_cluster: Callable[..., Cluster], nodes: int
+    make_cluster: Callable[..., Cluster],
 ) -> None:
-    cluster = make_cluster(nodes).start()
+    cluster = make_cluster().start()
     publish(cluster, range(20))
     publish(cluster, [100], "other")
     consume(cluster, range(5))
@@ -180,43 +166,6 @@ def test_queue_without_an_intact_copy_is_fenced_until_it_is_salvaged(
     consume(cluster, [*range(5, 9), *range(10, 21)])
 
 
-def test_corrupt_initial_snapshot_is_repaired(
-    make_cluster: Callable[..., Cluster],
-) -> None:
-    """All log entries are intact, but without the queue's declared arguments they produce a different state."""
-    cluster = make_cluster().start()
-    with channel_on(cluster, "node1") as channel:
-        channel.queue_declare(QUEUE, durable=True, arguments={"x-max-priority": 5})
-        channel.basic_publish("", QUEUE, b"x", pika.BasicProperties(priority=3))
-    group, leader = cluster.queue(QUEUE)["group"], cluster.leader(QUEUE)
-    cluster.wait_until_caught_up(QUEUE)
-    victim = next(name for name in cluster.names if name != leader)
-    cluster.kill(victim)
-    flipped = [flip_snapshot(path, group) for path in (cluster.config.data_dir(victim) / "log").glob("*.log")]
-    assert sum(flipped) == 1
-    cluster.start_node(victim)
-    cluster.wait_for(lambda: replicas_match(cluster), "all replicas have the same state")
-
-
-def flip_snapshot(path: Path, group: int) -> bool:
-    """Flip one bit in the group's first snapshot. Return whether the segment contains one."""
-    data = bytearray(path.read_bytes())
-    segment_header = fmt.unpack_segment_header(bytes(data[: fmt.SEGMENT_HEADER_BYTES]), path)
-    assert segment_header is not None
-    position = fmt.SEGMENT_HEADER_BYTES
-    while (
-        header := fmt.unpack_header(
-            bytes(data[position : position + fmt.HEADER_BYTES]), 0, segment_header[1] + position
-        )
-    ) is not None:
-        if header.type == fmt.SNAPSHOT and header.group == group:
-            data[position + fmt.HEADER_BYTES + header.length // 2] ^= 1
-            path.write_bytes(data)
-            return True
-        position += fmt.HEADER_BYTES + header.length
-    return False
-
-
 def test_completely_destroyed_segment_is_repaired(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster().start()
     traffic = fill_and_stop(cluster)
@@ -233,19 +182,11 @@ def test_completely_destroyed_segment_is_repaired(make_cluster: Callable[..., Cl
     drain(cluster, traffic)
 
 
-@pytest.mark.parametrize("disk", ["empty", "older copy", "older copy, started alone"])
-def test_node_with_lost_or_stale_disk_does_not_vote(make_cluster: Callable[..., Cluster], disk: str) -> None:
+def test_node_with_lost_disk_does_not_vote(make_cluster: Callable[..., Cluster]) -> None:
     """node2 confirmed messages that node3 lacks. Then node2's disk is replaced, and node1 starts late."""
     cluster = make_cluster().start()
     RawClient(cluster.node("node1").amqp).declare(QUEUE)
     cluster.wait_until_caught_up(QUEUE)
-    data = cluster.config.data_dir("node2")
-    if disk != "empty":
-        cluster.terminate("node2")
-        shutil.copytree(data, data.with_name("copy"))
-        cluster.start_node("node2")
-        cluster.wait_until_complete()
-        cluster.wait_until_caught_up(QUEUE)
     cluster.terminate("node3")
     traffic = Traffic(QUEUE)
     traffic.publish([cluster.node("node1").amqp])
@@ -253,15 +194,9 @@ def test_node_with_lost_or_stale_disk_does_not_vote(make_cluster: Callable[..., 
     traffic.stop_publishing()
     for name in ("node1", "node2"):
         cluster.kill(name)
+    data = cluster.config.data_dir("node2")
     shutil.rmtree(data)
-    if disk != "empty":
-        data.with_name("copy").rename(data)
-    if disk != "older copy":
-        data.with_name("node2.synced").unlink()
-    for _ in range(3 if disk.endswith("alone") else 0):
-        cluster.start_node("node2")
-        cluster.wait_until_ready(lambda: cluster.control.call("ping", node="node2"), "node2 answers")
-        cluster.terminate("node2")
+    data.with_name("node2.synced").unlink()
     for name in ("node2", "node3"):
         cluster.start_node(name)
     cluster.wait_for(

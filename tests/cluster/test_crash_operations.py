@@ -1,7 +1,7 @@
 """Background operations on messages, and drills, while console services or a node are killed.
 
 All tests share one supervised stack with continuous background traffic. Operations are started through the
-web forms, and every message is accounted for.
+web forms, and every message is accounted for. The soak tier has the further combinations of operation and victim.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def recovery_point(stack: Stack, backup: str) -> str:
     return f"{stack.cluster.wait_for(reached, 'something is archived', WAIT_TIMEOUT_S):%Y-%m-%dT%H:%M:%S}"
 
 
-@pytest.fixture(params=["console", "node"])
+@pytest.fixture
 def victim(request: pytest.FixtureRequest, stack: Stack) -> Iterator[str]:
     """The component to kill. Everything is running before and after the test."""
     yield request.param
@@ -221,6 +221,7 @@ def assert_all_present(received: list[tuple[int, dict[str, Any]]]) -> Counter[in
 # Tests
 
 
+@pytest.mark.parametrize("victim", ["console", pytest.param("node", marks=pytest.mark.soak)], indirect=True)
 def test_redrive_and_replay(stack: Stack, victim: str) -> None:
     rng = random.Random(victim)
     dlq = create_dead_letters(stack, victim)
@@ -261,6 +262,7 @@ def test_redrive_and_replay(stack: Stack, victim: str) -> None:
         assert set(counts.values()) == {1}
 
 
+@pytest.mark.parametrize("victim", [pytest.param("console", marks=pytest.mark.soak), "node"], indirect=True)
 def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
     prefix = f"{victim}."
@@ -288,6 +290,8 @@ def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     assert assert_succeeded(stack, verify, None)["result"]["messages"] == sum(messages.values())
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("victim", ["console", "node"], indirect=True)
 def test_verify_discard_and_export(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
     dlq = create_dead_letters(stack, f"no.{victim}")
@@ -342,6 +346,7 @@ def test_drill_and_recovery(stack: Stack, recovery_point: str) -> None:
     assert backup_created_by(stack, recovery)[1][BACKED_UP_QUEUE] == MESSAGE_COUNT
 
 
+@pytest.mark.soak
 def test_web_server_killed_while_accepting_an_operation(stack: Stack) -> None:
     """The operation runs completely or not at all. It is never left half started."""
     rng = random.Random("order")

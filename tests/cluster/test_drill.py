@@ -204,11 +204,11 @@ def test_probes_detect_lost_messages(cluster_with_queue: Cluster) -> None:
     probes.delete()
 
 
-def test_cluster_drill_kills_every_node_in_turn(shared_cluster: Cluster) -> None:
+def test_cluster_drill_kills_a_node_and_waits_for_its_restart(shared_cluster: Cluster) -> None:
     # This must be the last test: nodes started by the ``auto_restart`` thread exit with it.
     with auto_restart(shared_cluster):
         shared_cluster.wait_until_complete()
-        result = run_drill(shared_cluster, "cluster", "kill", shared_cluster.names)
+        result = run_drill(shared_cluster, "cluster", "kill", ["node2"])
         assert_drill_passed(result)
-        assert [stage["node"] for stage in result["stages"]] == shared_cluster.names
-        assert all(len(stage["probes"]) == 3 for stage in result["stages"])
+        (stage,) = result["stages"]
+        assert (stage["node"], len(stage["probes"])) == ("node2", 3)

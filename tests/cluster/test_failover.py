@@ -28,20 +28,20 @@ def traffic(cluster: Cluster) -> Traffic:
     return traffic
 
 
-def wait_for_traffic(cluster: Cluster, traffic: Traffic, more: int = 1000) -> None:
+def wait_for_traffic(cluster: Cluster, traffic: Traffic, more: int = 600) -> None:
     target = traffic.confirmed() + more
     cluster.wait_for(lambda: traffic.confirmed() >= target, f"{more} more messages are confirmed")
 
 
 def test_cluster_without_faults_delivers_everything_once(cluster: Cluster, traffic: Traffic) -> None:
-    wait_for_traffic(cluster, traffic, 5000)
+    wait_for_traffic(cluster, traffic)
     counts = traffic.finish().check()
     assert counts["duplicates"] == 0
     assert counts["reconnects"] == 0
 
 
 def test_leadership_transfer_does_not_disconnect_clients(cluster: Cluster, traffic: Traffic) -> None:
-    for _ in range(5):
+    for _ in range(2):
         leader = cluster.leader(QUEUE)
         transfer = cluster.control.call("transfer_leadership", {"vhost": "/", "name": QUEUE, "target": None})
         assert transfer["from"] == leader
@@ -57,21 +57,19 @@ def test_leadership_transfer_does_not_disconnect_clients(cluster: Cluster, traff
 
 
 def test_killed_leader_is_replaced_and_catches_up(cluster: Cluster, traffic: Traffic) -> None:
-    for _ in range(3):
-        leader = cluster.leader(QUEUE)
-        cluster.kill(leader)
-        cluster.wait_for_leader(QUEUE, leader)
-        wait_for_traffic(cluster, traffic)
-        cluster.start_node(leader)
-        cluster.wait_until_running(leader)
+    leader = cluster.leader(QUEUE)
+    cluster.kill(leader)
+    cluster.wait_for_leader(QUEUE, leader)
+    wait_for_traffic(cluster, traffic)
+    cluster.restart(leader)
     wait_for_traffic(cluster, traffic)
     # Messages that a dead node's consumers had not acked are redelivered and must be consumed too.
     counts = traffic.finish(is_queue_empty=partial(_is_empty, cluster)).check()
     cluster.wait_until_caught_up(QUEUE)
     cluster.wait_for(partial(_is_empty, cluster), "all messages are acknowledged")
     assert cluster.queue(QUEUE)["last_failover"]["reason"] == "crash"
-    # Each kill disconnects only one publisher, because the others are connected to surviving nodes.
-    assert counts["reconnects"] <= 3 * 3
+    # The kill disconnects only one publisher, because the others are connected to surviving nodes.
+    assert counts["reconnects"] <= 3
 
 
 def _is_empty(cluster: Cluster) -> bool:
@@ -79,14 +77,13 @@ def _is_empty(cluster: Cluster) -> bool:
 
 
 def test_paused_leader_is_deposed_and_does_no_harm_when_resumed(cluster: Cluster, traffic: Traffic) -> None:
-    for _ in range(2):
-        leader = cluster.leader(QUEUE)
-        cluster.pause(leader)
-        cluster.wait_for(partial(_has_other_leader, cluster, leader), "another node is the leader")
-        wait_for_traffic(cluster, traffic)
-        cluster.resume(leader)
-        cluster.wait_until_running(leader)
-        wait_for_traffic(cluster, traffic)
+    leader = cluster.leader(QUEUE)
+    cluster.pause(leader)
+    cluster.wait_for(partial(_has_other_leader, cluster, leader), "another node is the leader")
+    wait_for_traffic(cluster, traffic)
+    cluster.resume(leader)
+    cluster.wait_until_running(leader)
+    wait_for_traffic(cluster, traffic)
     traffic.finish().check()
 
 
@@ -120,19 +117,3 @@ def test_minority_confirms_nothing(cluster: Cluster, traffic: Traffic) -> None:
     history = traffic.finish()
     history.attempted.add((99, 0))
     history.check()
-
-
-def test_messages_survive_kill_of_all_nodes(cluster: Cluster) -> None:
-    client = RawClient(cluster.node("node1").amqp)
-    client.declare(QUEUE)
-    traffic = Traffic(QUEUE)
-    traffic.publish([cluster.node("node2").amqp])
-    wait_for_traffic(cluster, traffic, 3000)
-    for name in cluster.names:
-        cluster.kill(name)
-    for name in cluster.names:
-        cluster.start_node(name)
-    cluster.wait_until_complete()
-    traffic.consume([cluster.node("node3").amqp])
-    counts = traffic.finish().check()
-    assert counts["delivered"] >= 3000

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
@@ -185,8 +187,9 @@ def test_nodes_without_a_queues_log_never_form_its_majority(make_cluster: Callab
     cluster.kill("node4")
     for name in ("node4", "node5"):
         cluster.control.call("add_replica", {**queue, "node": name})
-    for _ in range(METADATA_SNAPSHOT_ENTRIES):  # Force the nodes to learn of the change from a snapshot.
-        cluster.control.call("set_automatic_balance", {"on": False})
+    with ThreadPoolExecutor(8) as pool:  # Force the nodes to learn of the change from a snapshot.
+        changes = [{"on": False}] * METADATA_SNAPSHOT_ENTRIES
+        list(pool.map(partial(cluster.control.call, "set_automatic_balance"), changes))
 
     start_without_node1("node2", "node3", "node5")
     cluster.restart("node1")
