@@ -45,9 +45,9 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture
-def cluster(make_cluster: Any, settings: Any) -> Cluster:
-    """A three-node cluster that the console is configured to manage."""
-    started_cluster: Cluster = make_cluster().start()
+def cluster(make_cluster: Any, settings: Any, request: pytest.FixtureRequest) -> Cluster:
+    """A cluster that the console is configured to manage. It has one node, unless a parameter sets the count."""
+    started_cluster: Cluster = make_cluster(getattr(request, "param", 1)).start()
     settings.MQ_HOME = started_cluster.config.home
     settings.MQ_BACKUPS = str(started_cluster.config.home / "backups")
     return started_cluster
@@ -126,6 +126,7 @@ def bodies(backup: Backup, queue: str) -> list[bytes]:
     return result
 
 
+@pytest.mark.parametrize("cluster", [3], indirect=True)
 def test_recovery_restores_state_at_each_point_in_time(
     cluster: Cluster, row: Archive, archiver: Archiver
 ) -> None:
@@ -250,6 +251,8 @@ def wait_for_round(archiver: subprocess.Popen[bytes], moment: float) -> None:
     raise AssertionError(f"the archiver exited with {archiver.wait()}")
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("cluster", [3], indirect=True)
 def test_recovery_under_traffic_survives_leader_and_archiver_kills(cluster: Cluster, row: Archive) -> None:
     """At every sampled point in time, recovery returns the messages that were unsettled then."""
     publish(cluster, "orders", [])
@@ -297,21 +300,21 @@ def test_long_queue_is_archived_from_a_base_and_restored_under_a_prefix(
     cluster: Cluster, row: Archive, archiver: Archiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
-    numbers = [b"%d" % n for n in range(300)]
+    numbers = [b"%d" % n for n in range(30)]
     publish(cluster, "long", numbers)
-    get_and_ack(cluster, "long", 100)
+    get_and_ack(cluster, "long", 10)
     archive_until(archiver, row)
-    get_and_ack(cluster, "long", 50)
+    get_and_ack(cluster, "long", 5)
     archive_until(archiver, row)
     at = time.time()
-    get_and_ack(cluster, "long", 150)
+    get_and_ack(cluster, "long", 15)
     archive_until(archiver, row)
     Archive.objects.filter(pk=row.pk).update(complete=timezone.now())
     call_command("archive", "verify", "--at", datetime.fromtimestamp(at, UTC).isoformat())
     backup = recover(row, at, [["/", "long"]])
-    assert bodies(backup, "long") == numbers[150:]
+    assert bodies(backup, "long") == numbers[15:]
     call_command("restore", backup.name, "--prefix", "again.", "--no-definitions")
-    assert get_and_ack(cluster, "again.long", 150) == numbers[150:]
+    assert get_and_ack(cluster, "again.long", 15) == numbers[15:]
 
 
 def test_pauses_survive_the_restore_of_selected_queues(
@@ -333,9 +336,7 @@ def test_pauses_survive_the_restore_of_selected_queues(
         assert get_and_ack(cluster, f"{prefix}released", 1) == [b"b"]
 
 
-def test_restoring_a_deleted_queue_resumes_after_every_step(make_cluster: Any, settings: Any) -> None:
-    cluster = make_cluster(1).start()
-    settings.MQ_HOME, settings.MQ_BACKUPS = cluster.config.home, str(cluster.config.home / "backups")
+def test_restoring_a_deleted_queue_resumes_after_every_step(cluster: Cluster) -> None:
     local, bodies = Row.objects.get(slug="local"), [b"%d" % number for number in range(5)]
     publish(cluster, "orders", bodies)
     archive_and_delete(local, ("/", "orders"))

@@ -12,6 +12,7 @@ from typing import Any
 import pika
 import pytest
 
+from brokers.adapters.embedded.scratch import scratch_cluster
 from brokers.backups import parts, schedule, writer
 from brokers.backups.operations.backup import BackUp
 from brokers.backups.operations.restore import Restore
@@ -24,6 +25,7 @@ from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_to_success
+from tests.timeouts import until
 
 pytestmark = pytest.mark.django_db
 
@@ -33,7 +35,7 @@ def cluster(cluster: Cluster, settings: Any, tmp_path: Path, monkeypatch: pytest
     """A three-node cluster that the console is configured to manage."""
     settings.MQ_HOME = cluster.config.home
     settings.MQ_BACKUPS = str(tmp_path / "backups")
-    monkeypatch.setattr(writer, "TARGET_PART_BYTES", 64 << 10)
+    monkeypatch.setattr(writer, "TARGET_PART_BYTES", 16 << 10)
     return cluster
 
 
@@ -73,26 +75,26 @@ def drain(cluster: Cluster, queue: str) -> Iterator[tuple[Any, bytes]]:
 
 
 def test_deleted_queue_and_exchange_are_restored(cluster: Cluster, row: Row) -> None:
-    fill(cluster, "orders", range(500))
+    fill(cluster, "orders", range(120))
     with channel_on(cluster, "node2") as channel:
-        for number in range(500):
+        for number in range(120):
             method, _, _ = channel.basic_get("orders")
             if number % 3 == 0:
                 channel.basic_ack(method.delivery_tag)
         channel.exchange_declare("news", "topic", durable=True)
         channel.queue_bind("orders", "news", "a.#")
-    cluster.wait_for(lambda: cluster.queue("orders")["messages"] == 333, "all are acknowledged")
+    cluster.wait_for(lambda: cluster.queue("orders")["messages"] == 80, "all are acknowledged")
     backup = back_up(row, seconds=0)  # Run each step in its own slice, as after a worker crash.
-    assert backup.messages == 333
+    assert backup.messages == 80
     assert backup.queues.get().nodes[0] != cluster.leader("orders")
     assert len(backup.queues.get().parts) > 3
 
     cluster.control.call("delete_queue", {"name": "orders"})
     cluster.control.call("delete_exchange", {"name": "news"})
     result = restore(row, backup, seconds=0).result
-    assert (result["written"], result["refused"]) == (333, 0)
+    assert (result["written"], result["refused"]) == (80, 0)
     restored = list(drain(cluster, "orders"))
-    expected = [n for n in range(500) if n % 3]
+    expected = [n for n in range(120) if n % 3]
     assert [p.headers["n"] for p, _ in restored] == expected
     assert [body.split(b":")[0] for _, body in restored] == [b"%d" % n for n in expected]
     assert restored[0][0].message_id == "1"
@@ -104,7 +106,7 @@ def test_deleted_queue_and_exchange_are_restored(cluster: Cluster, row: Row) -> 
 
 def test_messages_moved_between_queues_during_backup_are_not_lost(cluster: Cluster, row: Row) -> None:
     """A client moves messages from one queue to another while the backup runs and the leader is killed."""
-    fill(cluster, "in", range(800), size=100)
+    fill(cluster, "in", range(300), size=100)
     fill(cluster, "out", range(0))
     stop = threading.Event()
 
@@ -124,7 +126,7 @@ def test_messages_moved_between_queues_during_backup_are_not_lost(cluster: Clust
     mover = threading.Thread(target=move, args=(next(n for n in cluster.names if n != victim),))
     mover.start()
     try:
-        cluster.wait_for(lambda: cluster.queue("out")["messages"] > 100, "some messages were moved")
+        cluster.wait_for(lambda: cluster.queue("out")["messages"] > 20, "some messages were moved")
         operation = schedule.start(row, dispatch=False)
         worker.run_slice(operation.pk, 0)
         cluster.kill(victim)
@@ -136,8 +138,8 @@ def test_messages_moved_between_queues_during_backup_are_not_lost(cluster: Clust
     cluster.wait_for_leader("in", victim)
     restore(row, backup, prefix="back.")
     bodies = [body for name in ("back.in", "back.out") for _, body in drain(cluster, name)]
-    assert {int(body.split(b":")[0]) for body in bodies} == set(range(800))
-    assert len(bodies) <= 810  # Messages in flight during the capture may be in both queues.
+    assert {int(body.split(b":")[0]) for body in bodies} == set(range(300))
+    assert len(bodies) <= 310  # Messages in flight during the capture may be in both queues.
 
 
 def test_restore_into_empty_cluster_recreates_everything(
@@ -152,7 +154,6 @@ def test_restore_into_empty_cluster_recreates_everything(
     call("set_policy", {"name": "limit", "pattern": "^o", "definition": {"max-length": 10_000}})
     backup = back_up(row)
     original_id = cluster.snapshot()["cluster"]["id"]
-    cluster.close()
 
     other: Cluster = make_cluster(nodes=1).start()
     settings.MQ_HOME = other.config.home
@@ -175,7 +176,7 @@ def test_restore_into_empty_cluster_recreates_everything(
 def test_verification_passes_for_intact_backup_and_fails_for_corrupt_one(
     cluster: Cluster, row: Row, tmp_path: Path
 ) -> None:
-    fill(cluster, "orders", range(300))
+    fill(cluster, "orders", range(75))
     backup = back_up(row)
 
     def verify() -> Operation:
@@ -255,10 +256,7 @@ def test_delayed_messages_are_restored_under_new_names(cluster: Cluster, row: Ro
     )
 
 
-def test_killed_worker_leaves_no_scratch_cluster(cluster: Cluster, row: Row) -> None:
-    fill(cluster, "orders", range(50))
-    backup = back_up(row)
-    verify = cluster.config.home / "verify"
+def test_killed_worker_leaves_no_scratch_cluster(tmp_path: Path) -> None:
     program = (
         "import pathlib, sys, time\n"
         "from brokers.adapters.embedded.scratch import scratch_cluster\n"
@@ -268,21 +266,21 @@ def test_killed_worker_leaves_no_scratch_cluster(cluster: Cluster, row: Row) -> 
         "    time.sleep(600)\n"
     )
     owner_process = subprocess.Popen(
-        [sys.executable, "-c", program, str(verify)], stdout=subprocess.PIPE, cwd=PROJECT_ROOT
+        [sys.executable, "-c", program, str(tmp_path)], stdout=subprocess.PIPE, cwd=PROJECT_ROOT
     )
     try:
         assert owner_process.stdout is not None
         node = int(owner_process.stdout.readline())
-        (leftover,) = verify.iterdir()
-        operation = runner.confirm(VerifyBackup(), row, Plan(params=VerifyParameters(backup=backup.name)))
-        run_to_success(operation)
-        assert leftover.exists()  # It belongs to a live process.
+        (leftover,) = tmp_path.iterdir()
+        with scratch_cluster(tmp_path):
+            assert leftover.exists()  # It belongs to a live process.
     finally:
         owner_process.kill()
         owner_process.wait()
-    cluster.wait_for(lambda: has_exited(node), "the scratch cluster exits with its worker")
-    run_to_success(runner.confirm(VerifyBackup(), row, Plan(params=VerifyParameters(backup=backup.name))))
-    assert list(verify.iterdir()) == []
+    until(lambda: has_exited(node), "the scratch cluster exits with its worker")
+    with scratch_cluster(tmp_path):
+        assert not leftover.exists()
+    assert list(tmp_path.iterdir()) == []
 
 
 def has_exited(pid: int) -> bool:

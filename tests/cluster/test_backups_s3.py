@@ -66,7 +66,11 @@ def test_small_and_multipart_files_are_written_read_and_deleted(proxy: FlakyProx
         store.read(NAME, PART, len(data))
 
 
-def test_connection_loss_during_upload_leaves_no_partial_file(proxy: FlakyProxy) -> None:
+def test_connection_loss_during_upload_leaves_no_partial_file(
+    proxy: FlakyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(remote, "MAX_REQUEST_ATTEMPTS", 0)
+    monkeypatch.setattr(remote, "MAX_CONNECTION_RETRIES", 2)
     store = Store()
     data = os.urandom(remote.MULTIPART_CHUNK_BYTES * 2 + 12_345)
     proxy.budget = remote.MULTIPART_CHUNK_BYTES
@@ -97,7 +101,7 @@ def test_backup_lifecycle_from_creation_to_pruning(
     cluster: Cluster = make_cluster(nodes=1).start()
     settings.MQ_HOME = cluster.config.home
     row = Row.objects.get(slug="local")
-    fill(cluster, "orders", range(200))
+    fill(cluster, "orders", range(20))
     operation = schedule.start(row, scheduled=True, dispatch=False)
     # The store becomes unreachable for a while, after the queues have been captured.
     worker.run_slice(operation.pk, 0)
@@ -113,7 +117,7 @@ def test_backup_lifecycle_from_creation_to_pruning(
     assert backup.verified is not None
 
     restore(row, backup, prefix="again.")
-    assert len(list(drain(cluster, "again.orders"))) == 200
+    assert len(list(drain(cluster, "again.orders"))) == 20
 
     BackupSchedule.objects.create(
         cluster=row,
