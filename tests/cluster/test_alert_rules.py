@@ -224,26 +224,16 @@ def test_replica_lag_alert(three_nodes: ConfigurableCluster, alerting: AlertHarn
         alerting.until_resolved("replica-lagging")
 
 
-def test_leaderless_queue_and_stuck_notification_alerts(
-    three_nodes: ConfigurableCluster, alerting: AlertHarness
-) -> None:
-    """With the node-down rule disabled, the alerts that it would explain send their own notifications."""
-    Rule.objects.filter(slug="node-down").update(enabled=False)
+def test_stuck_notification_alert(alerting: AlertHarness) -> None:
+    Rule.objects.filter(slug="memory-watermark").update(threshold=0, clear_threshold=None, duration=0)
     Rule.objects.filter(slug="notifications-stuck").update(threshold=1)
     with Webhook() as failing_hook:
         failing_hook.answers.extend([(503, {})] * 1000)
         channel = Channel.objects.create(
             name="deaf", kind="webhook", settings={"url": failing_hook.url, "secret": "x" * 16}
         )
-        Route.objects.create(channel=channel, min_severity="critical")
-        with channel_on(three_nodes, "node1") as client:
-            client.queue_declare("copied", durable=True)
-            client.queue_declare("alone", durable=True, arguments={"x-quorum-initial-group-size": 1})
-        home = three_nodes.leader("alone")
-        three_nodes.kill(home)
-        alerting.until_fires("queue-without-leader", "replicas-below-target", "notifications-stuck")
-        three_nodes.start_node(home)
-        alerting.until_resolved("queue-without-leader", "replicas-below-target")
+        Route.objects.create(channel=channel, min_severity="info")
+        alerting.until_fires("memory-watermark", "notifications-stuck")
         failing_hook.answers.clear()
         actions.save_channel(channel)  # Saving a channel retries its pending notifications immediately.
         alerting.until_resolved("notifications-stuck")

@@ -28,20 +28,6 @@ Rule.objects.filter(slug__in=("node-down", "cluster-unreachable")).update(durati
 silent = ("beat-silent", "worker-silent", "watcher-silent", "collector-silent")
 Rule.objects.filter(slug__in=silent).update(threshold=8, keep_firing=1)
 """
-TOGGLE_CHECKS_SCRIPT: Final = """
-import time
-from django_celery_beat.models import PeriodicTask, PeriodicTasks
-from monitoring import heartbeats
-from monitoring.alerts.schedule import EVALUATION_TASK
-from monitoring.models import Rule
-before = heartbeats.last_time(heartbeats.CHECKS)
-PeriodicTask.objects.filter(task=EVALUATION_TASK).update(enabled=values["on"])
-PeriodicTasks.update_changed()
-while values["on"] and heartbeats.last_time(heartbeats.CHECKS) == before:
-    time.sleep(0.1)
-# Restore the default for the other tests: an alert that fires a third time keeps firing.
-Rule.objects.filter(slug="checks-silent").update(threshold=60 if values["on"] else 8, keep_firing=1)
-"""
 
 
 class Inbox:
@@ -146,17 +132,6 @@ def test_node_down_is_notified_and_resolved(services: Services, inbox: Inbox) ->
         inbox.wait_for_next("node-down", "firing", "node3")
         print_latency("node down", started_at)
     assert inbox.wait_for_next("node-down", "resolved", "node3")["alert"]["resolved"]
-
-
-def test_watcher_reports_disabled_checks(services: Services, inbox: Inbox) -> None:
-    """A user can disable them in the admin.
-
-    This runs before the Celery test, whose alerts would suppress it for a minute.
-    """
-    services.shell(TOGGLE_CHECKS_SCRIPT, on=False)
-    inbox.wait_for_next("checks-silent", "firing", "checks")
-    services.shell(TOGGLE_CHECKS_SCRIPT, on=True)
-    inbox.wait_for_next("checks-silent", "resolved", "checks")
 
 
 def test_watcher_reports_missing_celery_heartbeats(services: Services, inbox: Inbox) -> None:

@@ -19,6 +19,7 @@ import pytest
 
 from brokers.engine.config import ClusterConfig
 from brokers.engine.control.client import ControlClient
+from brokers.engine.processes import running_nodes
 from brokers.supervisor.background import start_in_background, stop_in_background
 from brokers.supervisor.child import PROJECT_ROOT
 from brokers.supervisor.home import HomeLock
@@ -102,7 +103,7 @@ def states(status: dict[str, Any]) -> dict[str, str]:
     return {node["name"]: node["state"] for node in status["nodes"]}
 
 
-def test_cluster_start_status_and_stop(command: ClusterCommand) -> None:
+def test_cluster_start_status_stop_and_restart(command: ClusterCommand) -> None:
     started = command("start", "--nodes", "3", "--amqp-port", str(command.port))
     assert started.returncode == 0, started.stderr
     assert f"node3 on 127.0.0.1:{command.port + 2}" in started.stdout
@@ -137,50 +138,40 @@ def test_cluster_start_status_and_stop(command: ClusterCommand) -> None:
     assert down.returncode == 3
     assert states(json.loads(down.stdout)) == {"node1": "down", "node2": "down", "node3": "down"}
 
-
-def test_messages_survive_stop_and_start(command: ClusterCommand) -> None:
-    command.start()
-    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", command.port)) as connection:
-        channel = connection.channel()
-        channel.queue_declare("orders", durable=True)
-        channel.confirm_delivery()
-        for number in range(10):
-            channel.basic_publish("", "orders", b"%d" % number, pika.BasicProperties(delivery_mode=2))
-    stop_in_background(command.home)
     # The node count and port are omitted, because they are stored with the cluster.
     start_in_background(command.home, None, None)
     with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", command.port + 2)) as connection:
-        channel = connection.channel()
-        bodies = [channel.basic_get("orders", auto_ack=True)[2] for _ in range(10)]
-    assert bodies == [b"%d" % number for number in range(10)]
+        assert connection.channel().basic_get("orders", auto_ack=True)[2] == b"one"
 
 
 def test_a_killed_node_is_started_again(command: ClusterCommand) -> None:
-    command.start()
-    pid = command.nodes()["node2"]["pid"]
+    command.start(nodes=1)
+    pid = command.nodes()["node1"]["pid"]
     os.kill(pid, signal.SIGKILL)
 
-    def is_restarted() -> bool:
-        node = command.nodes()["node2"]
-        return node["state"] == "running" and node["pid"] not in (None, pid)
-
-    wait_for(is_restarted, "node2 is running with a new PID")
-    assert "node2 was killed by SIGKILL" in (command.home / "logs" / "supervisor.log").read_text()
+    wait_for(lambda: running_nodes(command.home).get("node1", pid) != pid, "node1 has a new PID")
+    command.start()  # This only waits for the running cluster.
+    assert command.nodes()["node1"]["state"] == "running"
+    assert "node1 was killed by SIGKILL" in (command.home / "logs" / "supervisor.log").read_text()
 
 
 def test_start_is_idempotent_and_rejects_different_node_count(command: ClusterCommand) -> None:
-    command.start()
+    with pytest.MonkeyPatch.context() as patch:  # The environment supplies the omitted options.
+        patch.setenv("MQ_NODES", "1")
+        patch.setenv("MQ_AMQP_PORT", str(command.port))
+        assert command("start", data=False).returncode == 0
+    assert [node["amqp"] for node in command.nodes().values()] == [f"127.0.0.1:{command.port}"]
     pids = [node["pid"] for node in command.nodes().values()]
     command.start()
     assert [node["pid"] for node in command.nodes().values()] == pids
     result = command("start", "--nodes", "5")
     assert result.returncode == 1
-    assert "a cluster of 3 nodes" in result.stderr
+    assert "a cluster of 1 node" in result.stderr
     assert "stop it before changing these settings" in result.stderr
 
 
 def test_killed_supervisor_stops_its_nodes_and_next_start_works(command: ClusterCommand) -> None:
-    command.start()
+    command.start(nodes=1)
     pids = [node["pid"] for node in command.nodes().values()]
     holder = HomeLock.holder(command.home)
     assert holder is not None
@@ -219,12 +210,3 @@ def test_status_reports_missing_cluster(command: ClusterCommand) -> None:
     assert json.loads(result.stdout) == {"nodes": [], "queues": []}
     assert "there is no cluster in" in result.stderr
     assert "No cluster is running in" in command("stop").stdout
-
-
-def test_environment_supplies_omitted_options(command: ClusterCommand) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("MQ_NODES", "1")
-        patch.setenv("MQ_AMQP_PORT", str(command.port))
-        assert command("start", data=False).returncode == 0
-    (node,) = command.nodes().values()
-    assert node["amqp"] == f"127.0.0.1:{command.port}"

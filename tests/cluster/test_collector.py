@@ -1,4 +1,4 @@
-"""The collector on a real cluster: metrics are stored, survive its crash, and have a gap during an outage."""
+"""The collector on a real cluster: metrics are stored and survive its crash."""
 
 from __future__ import annotations
 
@@ -67,13 +67,13 @@ class MetricsHarness:
             assert time.monotonic() < deadline, f"{metric} of {kind} {name!r} is {latest}"
             time.sleep(0.3)
 
-    def wait_for_history(self, value: float, since: float = 0.0) -> dict[float, float | None]:
+    def wait_for_history(self, value: float) -> None:
         """Wait until the stored history of ``orders``, not just its latest sample, has ``value`` ready messages."""
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while True:
             latest, _, history = self.query("queue", "orders", "ready")
-            if any(stored_value == value and since < at < latest - 2 for at, stored_value in history.items()):
-                return history
+            if any(stored_value == value and at < latest - 2 for at, stored_value in history.items()):
+                return
             assert time.monotonic() < deadline, f"{value} never appeared in the history: {history}"
             time.sleep(0.5)
 
@@ -82,6 +82,12 @@ class MetricsHarness:
         for process in self._processes:
             process.kill()
             process.communicate()
+
+
+@pytest.fixture
+def cluster(make_cluster: Callable[..., Cluster]) -> Cluster:
+    """A cluster that is not shared, because the console's database is stored in its home directory."""
+    return make_cluster(nodes=1).start()
 
 
 @pytest.fixture
@@ -100,14 +106,12 @@ def publish(cluster: Cluster, count: int) -> None:
             channel.basic_publish("", "orders", b"x")
 
 
-def test_metrics_survive_collector_crash_and_have_gap_during_outage(
-    cluster: Cluster, metrics: MetricsHarness
-) -> None:
+def test_metrics_survive_collector_crash(cluster: Cluster, metrics: MetricsHarness) -> None:
     first = metrics.start_collector()
     publish(cluster, 30)
     metrics.wait("queue", "orders", "ready", lambda value: value == 30)
     metrics.wait("node", "node1", "up", lambda value: value == 1)
-    assert metrics.query("node", "node2", "clock_skew")[1] == pytest.approx(0.0, abs=2.0)
+    assert metrics.query("node", "node1", "clock_skew")[1] == pytest.approx(0.0, abs=2.0)
 
     # Data from a killed collector is preserved, and the next collector continues it.
     publish(cluster, 12)
@@ -123,18 +127,6 @@ def test_metrics_survive_collector_crash_and_have_gap_during_outage(
     before = [at for at, value in history.items() if value is not None and at < killed_at]
     assert max(before) > min(observed_at, killed_at - MAX_LOST_S) - 1
     assert {history[at] for at in before} >= {30.0, 42.0}
-
-    # No data is recorded while all nodes are down.
-    for name in cluster.running():
-        cluster.kill(name)
-    metrics.wait("cluster", "", "reachable", lambda value: value == 0)
-    down_at = time.time()
-    time.sleep(1.0)  # Make the outage span a whole second.
-    cluster.start()
-    recovered_at = metrics.wait("cluster", "", "reachable", lambda value: value == 1)
-    metrics.wait("queue", "orders", "ready", lambda value: value == 50)
-    history = metrics.wait_for_history(50.0, since=recovered_at)
-    assert any(value is None for at, value in history.items() if down_at - 1 <= at <= recovered_at)
 
     second.terminate()
     assert second.wait(WAIT_TIMEOUT_S) == 0

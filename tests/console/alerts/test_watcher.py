@@ -69,6 +69,22 @@ def test_watcher_takes_over_within_two_periods_and_hands_back(start: datetime, f
     assert not watcher.is_active
 
 
+def test_watcher_reports_disabled_checks(start: datetime, fake: FakeCluster) -> None:
+    """A user can disable the periodic task in the admin, while beat and the worker keep running."""
+    watcher = Watcher(start)
+
+    def run(seconds: range) -> list[tuple[str, str]]:
+        for second in seconds:
+            for service in (heartbeats.BEAT, heartbeats.WORKER):
+                heartbeats.record(service, later(start, second))
+            watcher.poll(later(start, second))
+        return list(Alert.objects.values_list("rule__slug", "state"))
+
+    assert run(range(5, 90, 5)) == [("checks-silent", "firing")]
+    heartbeats.record(heartbeats.CHECKS, later(start, 90))
+    assert run(range(90, 120, 5)) == [("checks-silent", "resolved")]
+
+
 def test_pending_alert_fires_when_due(start: datetime, fake: FakeCluster) -> None:
     fake.nodes[3] = node(3, state="down")
     watcher = Watcher(start)
