@@ -101,8 +101,15 @@ def services(
 
 
 @pytest.fixture(autouse=True)
-def _outbox_is_empty(services: Services) -> None:
-    """Wait for an empty outbox. A sender that is paused mid-send cannot know the result and sends again."""
+def _alerting_is_idle(services: Services) -> None:
+    """Wait for the heartbeat alerts of the previous test to resolve, and for an empty outbox.
+
+    A sender that is paused mid-send cannot know the result and sends again.
+    """
+    services.wait_for(
+        lambda: not any(rule.endswith("-silent") for rule in firing_rules(services)),
+        "no heartbeat is missing",
+    )
     waiting = "select 1 from monitoring_notification where state in ('waiting', 'sending')"
     services.wait_for(lambda: not services.rows(waiting), "all notifications are recorded as sent")
 
