@@ -169,7 +169,7 @@ soak-rabbitmq: $(TRANSLATIONS) rabbitmq soak-seed
 soak-differential: $(TRANSLATIONS) rabbitmq soak-seed
 	@export DIFFERENTIAL=$(SEED):$(SEEDS) && $(PYTEST) tests/peers/test_differential.py $(PYTEST_ARGS)
 
-# All other tests with the "soak" marker: RabbitMQ 3.10, and the migration from it to 4.2.
+# All other tests with the "soak" marker: RabbitMQ 3.10, the migration from it to 4.2, and more fault combinations.
 soak-releases: $(TRANSLATIONS) rabbitmq
 	@sh requirements/debian.sh soak
 	@$(PYTEST) --tier soak --ignore tests/peers/chaos.py $(PYTEST_ARGS)
