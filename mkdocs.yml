@@ -110,6 +110,7 @@ nav:
       - developing-operations.md
       - developing-pages.md
       - broker.md
+      - control-api.md
       - documentation.md
       - releasing.md
       - decisions.md

@@ -9,11 +9,16 @@ from __future__ import annotations
 import ast
 import inspect
 import json
+import sys
 from argparse import ArgumentParser, _SubParsersAction
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any, Final
 
+from msgspec.json import schema_components
+
+from brokers.engine.control.api import COMMANDS, OTHER_CALL, Command
 from brokers.engine.rabbitmq_conf.supported import RULES
 from brokers.engine.rabbitmq_conf.unsupported import UNSUPPORTED
 from brokers.environment import VARIABLES, Environment
@@ -85,6 +90,33 @@ def generate_management_api() -> Iterator[str]:
             for route in sorted(ROUTES, key=lambda route: route.segments)
         ),
     )
+
+
+def generate_control_api() -> Iterator[str]:
+    """Yield the control commands by subject, and the types that they use."""
+    commands = list(COMMANDS.values())
+    results, schemas = schema_components(
+        [*(command.result_type for command in commands), *commands], schema_hook=lambda kind: {"type": "any"}
+    )
+    for module, pairs in groupby(zip(commands, results, strict=False), key=lambda pair: pair[0].__module__):
+        yield from (f"## {inspect.getdoc(sys.modules[module])}".rstrip("."), "")
+        for command, result in pairs:
+            parameters = schemas.pop(command.__name__)
+            yield from (f"### {command.method} ({command.__name__})", "", parameters["description"], "")
+            yield f"- Effect: {command.effect}. Runs on: {command.runs_on}. Timeout: {command.timeout_s:g} s."
+            if command.needs_current_metadata:
+                yield "- Waits for current metadata."
+            if command.event and command.event is not OTHER_CALL:
+                yield f"- Event: {command.event.resource} {command.event.action}."
+            if result != {"type": "null"}:
+                yield f"- Result: {_type_name(result, {})}"
+            for name in Command.__struct_fields__:
+                del parameters["properties"][name]
+            yield from ("", *_field_table(parameters, "Parameter"))
+    yield from ("## Types", "")
+    for name, schema in sorted(schemas.items()):
+        yield from (f"#### {name}", "", schema.get("description", ""), "")
+        yield from _field_table(schema, "Field") if "properties" in schema else (_type_name(schema, {}), "")
 
 
 def generate_operations() -> Iterator[str]:
@@ -347,6 +379,7 @@ def _code_block(text: str) -> Iterator[str]:
 SECTIONS: Final[Mapping[str, Callable[[], Iterable[str]]]] = {
     "api": generate_api,
     "commands": generate_commands,
+    "control-api": generate_control_api,
     "management-api": generate_management_api,
     "operations": generate_operations,
     "prometheus-metrics": generate_prometheus_metrics,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from msgspec import Struct
+
 from brokers.engine.control.message_codec import parse_payload, parse_properties
-from brokers.engine.control.params import table, text
-from brokers.engine.control.protocol import ControlError
+from brokers.engine.control.protocol import ControlError, validate
 from brokers.engine.core.amqp.constants import MAX_MESSAGE_BYTES as MAX_MESSAGE_BYTES
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.properties import HEADERS, check_header, encode_header, property_offset
@@ -22,13 +24,24 @@ MAX_HEADER_BYTES = 128_000
 _EMPTY_TABLE = bytes(4)
 
 
+class _Exported(Struct):
+    payload: str
+    payload_encoding: str = "string"
+    exchange: str = ""
+    routing_key: str = ""
+    properties: Mapping[str, object] = {}
+    headers: Mapping[str, object] = {}
+    wire_headers: str | None = None
+
+
 def encode_exported(row: dict[str, Any]) -> bytes:
     """Return an exported message as it is stored in a ``MessageBlock``. Raises ``ValueError`` if it is invalid."""
     try:
-        body = parse_payload(row)
-        header = _content_header(row, len(body))
+        message = validate(row, _Exported)
+        body = parse_payload(message.payload, message.payload_encoding)
+        header = _content_header(message, len(body))
         check_header(header)
-        route = join_route(text(row, "exchange", ""), text(row, "routing_key", ""))
+        route = join_route(message.exchange, message.routing_key)
     except (ControlError, AmqpError) as error:
         raise ValueError(error.text) from error
     if row.get("truncated"):
@@ -40,17 +53,17 @@ def encode_exported(row: dict[str, Any]) -> bytes:
     return b"".join((message_prefix(route, header), route, header, body))
 
 
-def _content_header(row: dict[str, Any], body_bytes: int) -> bytes:
-    values = dict(table(row, "properties", {}))
+def _content_header(message: _Exported, body_bytes: int) -> bytes:
+    values = dict(message.properties)
     if isinstance(timestamp := values.get("timestamp"), dict):
         values["timestamp"] = timestamp.get("$time")
-    if headers := table(row, "headers", {}):
-        values["headers"] = headers
+    if message.headers:
+        values["headers"] = message.headers
     properties = parse_properties(values)
-    if not properties.headers or "wire_headers" not in row:
+    if not properties.headers or message.wire_headers is None:
         return encode_header(properties, body_bytes)
     # The values come from "headers", which the user may have edited. Only their types come from the wire format.
-    original = base64.b64decode(text(row, "wire_headers"), validate=True)
+    original = base64.b64decode(message.wire_headers, validate=True)
     decode_table(original, 0, len(original))
     template = encode_header(replace(properties, headers={}), body_bytes)
     start = property_offset(template, HEADERS) or 0

@@ -20,14 +20,15 @@ from brokers.ctl.errors import (
     no_such_vhost,
 )
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig
-from brokers.engine.control import protocol
+from brokers.engine.control import api, protocol
 from brokers.engine.control.client import CallTimeoutError, ControlClient
+from brokers.engine.control.definition_rows import User, VHost
 from brokers.engine.control.protocol import ControlError
 
 Row = dict[str, Any]
 
 POLL_INTERVAL_S: Final = 0.2
-ACTOR: Final = {"user": "rmq-cli", "peer": "", "is_tool": True}
+ACTOR: Final = api.Actor("rmq-cli", is_tool=True)
 """The author of changes in the event timeline. RabbitMQ uses the same name for its tools."""
 
 
@@ -89,7 +90,7 @@ class Invocation:
 
     def _responding_node(self) -> NodeConfig:
         try:
-            return self.config.node(self._client.call("ping")["node"])
+            return self.config.node(self._client.send(api.Ping())["node"])
         except ControlError:
             return self.config.nodes[0]  # The command's own call reports the failure.
 
@@ -102,8 +103,8 @@ class Invocation:
                 ExitCode.CONFIG, f"{error}. Run this command as the user who runs the broker."
             ) from error
 
-    def call(self, method: str, /, **params: object) -> Any:
-        """Call a control method on the target node, within the remaining time of the command.
+    def call(self, command: api.Command[api.Result]) -> api.Result:
+        """Run a control command on the target node, within the remaining time of this invocation.
 
         Raises:
             NodeDownError: If the node did not respond.
@@ -111,7 +112,7 @@ class Invocation:
         """
         remaining_s = max(self._deadline - time.monotonic(), POLL_INTERVAL_S)
         try:
-            return self._client.call(method, params, node=self.node.name, timeout=remaining_s)
+            return self._client.send(command, node=self.node.name, timeout=remaining_s)
         except CallTimeoutError as error:
             raise NodeDownError(
                 ExitCode.TEMPORARY_FAILURE,
@@ -125,9 +126,10 @@ class Invocation:
                 f"Error: unable to perform an operation on node '{self.node.name}': {error.text}",
             ) from error
 
-    def change(self, method: str, /, **params: object) -> Any:
-        """Like ``call``, for a method that changes the cluster."""
-        return self.call(method, **params, actor=ACTOR)
+    def change(self, command: api.Command[api.Result]) -> api.Result:
+        """Like ``call``, for a command that changes the cluster."""
+        command.actor = ACTOR
+        return self.call(command)
 
     def wait_until(self, condition: Callable[[], bool], timeout_error: CommandError) -> None:
         """Poll ``condition``, also while the node is down. Raise ``timeout_error`` when the time is up."""
@@ -142,18 +144,19 @@ class Invocation:
                 raise CommandError(timeout_error.code, timeout_error.text + detail)
             time.sleep(POLL_INTERVAL_S)
 
-    def cluster_status(self) -> Row:
+    def cluster_status(self) -> api.Snapshot:
         """Return the cluster snapshot without its queues, which would make health checks expensive."""
-        status: Row = self.call("snapshot", queues=False)
-        return status
+        return self.call(api.GetSnapshot(queues=False))
 
-    def find(self, method: str, name: str) -> Row | None:
-        """Return the row called ``name`` in the result of ``list_users`` or ``list_vhosts``."""
-        return next((row for row in self.call(method) if row["name"] == name), None)
+    def find_user(self, name: str) -> User | None:
+        return next((user for user in self.call(api.ListUsers()) if user.name == name), None)
 
-    def require_vhost(self) -> Row:
+    def find_vhost(self, name: str) -> VHost | None:
+        return next((vhost for vhost in self.call(api.ListVhosts()) if vhost.name == name), None)
+
+    def require_vhost(self) -> VHost:
         """Return the virtual host that ``--vhost`` selects. Raise ``CommandError`` if it does not exist."""
-        if (vhost := self.find("list_vhosts", self.vhost)) is None:
+        if (vhost := self.find_vhost(self.vhost)) is None:
             raise no_such_vhost(self.vhost)
         return vhost
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from brokers.ctl.errors import ExitCode, failure
 from brokers.ctl.invocation import Invocation, Row
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
+from brokers.engine.control import api
 
 if TYPE_CHECKING:
     from brokers.http_api.server.settings import Settings
@@ -58,8 +59,8 @@ def read_listeners(cli: Invocation) -> list[Listener]:
 
     The HTTP ports belong to another process, and are known only for the nodes of this machine.
     """
-    node, rows = cli.node, cli.call("overview")["local"]["listeners"]
-    sockets = [(row["protocol"], row["ip_address"], row["port"]) for row in rows]
+    node, rows = cli.node, cli.call(api.GetOverview())["local"].listeners
+    sockets = [(row.protocol, row.ip_address, row.port) for row in rows]
     is_local = node in cli.config.local_nodes
     if is_local:
         try:
@@ -88,8 +89,8 @@ def read_certificate_expiry(cli: Invocation) -> dict[str, float]:
     from brokers.engine.node.listeners.tls import TlsCertificates  # Imported on demand, because it is slow.
     from brokers.http_api.server.settings import Service
 
-    rows = cli.call("overview")["local"]["listeners"]
-    expiry = {row["protocol"]: row["certificate_expires_at"] for row in rows}
+    rows = cli.call(api.GetOverview())["local"].listeners
+    expiry = {row.protocol: row.certificate_expires_at for row in rows}
     if cli.node in cli.config.local_nodes:
         try:
             settings = _read_http_settings(cli.config)

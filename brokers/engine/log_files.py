@@ -58,11 +58,10 @@ class RunRecord:
     def load(cls, home: Path, node: str) -> Self:
         """Read the record. A missing or damaged one is empty: it must not keep a node from starting."""
         try:
-            row = json.loads(cls.path(home, node).read_bytes())
-            return parse_row(cls, row, last_exit=row["last_exit"] and parse_row(NodeExit, row["last_exit"]))
+            return parse_row(cls, json.loads(cls.path(home, node).read_bytes()))
         except FileNotFoundError:
             return cls()
-        except (OSError, ValueError, KeyError, TypeError) as error:
+        except (OSError, ValueError) as error:
             _log.warning("ignoring %s: %r", cls.path(home, node), error)
             return cls()
 

@@ -71,7 +71,7 @@ from brokers.engine.node.cluster.peer_dispatcher import PeerDispatcher
 from brokers.engine.node.cluster.peers import LEASE, REPLY, Peers
 from brokers.engine.node.cluster.provisioning import DefaultAccess, StartupDefinitions
 from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node.cluster.rpc import Calls, Committer, LeaderRouter
+from brokers.engine.node.cluster.rpc import Calls, Committer
 from brokers.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.engine.node.cluster.startup import Startup
 from brokers.engine.node.disk_scan import DiskScan
@@ -342,33 +342,20 @@ class Node:
         self, cluster: ClusterLayer, messaging: MessagingLayer, request_shutdown: Callable[[], None]
     ) -> None:
         """Build the control server and register the methods of the control API."""
-        metadata, local, scheduler, calls = self.metadata, self.local, self.scheduler, self.calls
-        queues, broker, view, machines = self.queues, self.broker, self.view, self.machines
-        committer, credentials = self._committer, self._credentials
-        self.console_fence: ConsoleFence = ConsoleFence(metadata, committer, self.lease, broker)
-        scheduler.on_tick(Phase.CONSOLE_FENCE, self.console_fence.tick)
-        router = LeaderRouter(metadata, scheduler, self.peers, calls, queues)
-        client_rows = ClientRows(cluster, messaging, broker.traffic)
-        traffic = TrafficApi(metadata, local, calls, broker)
-        balancer = Balancer(cluster, queues, self.disks)
-        nodes = NodesApi(
-            cluster, committer, machines, self.draining, balancer, view.usage, view.connections_of
+        layers, view, machines, credentials = (
+            (cluster, messaging),
+            self.view,
+            self.machines,
+            self._credentials,
         )
-        scrub = Scrub(cluster, queues, self.replica_store, self.memberships)
-        surplus = SurplusReplicas(cluster, queues, self.replica_store)
+        self.console_fence: ConsoleFence = ConsoleFence(*layers)
+        self.scheduler.on_tick(Phase.CONSOLE_FENCE, self.console_fence.tick)
+        client_rows, traffic = ClientRows(*layers), TrafficApi(*layers)
+        nodes = NodesApi(*layers, machines, self.draining, Balancer(cluster, self.queues, self.disks), view)
+        scrub = Scrub(cluster, self.queues, self.replica_store, self.memberships)
+        surplus = SurplusReplicas(cluster, self.queues, self.replica_store)
         self.api = NodeApi(
-            cluster,
-            messaging,
-            router,
-            machines,
-            self.draining,
-            view,
-            nodes,
-            scrub,
-            surplus,
-            request_shutdown,
-            broker.activity,
-            traffic,
+            *layers, machines, self.draining, view, nodes, scrub, surplus, request_shutdown, traffic
         )
         self.control = ControlServer(
             self.api,
@@ -376,40 +363,37 @@ class Node:
             links=credentials.links,
             lookup_secret=machines.lookup_invitation_secret,
         )
-        attachments = AttachmentsApi(metadata, local, credentials, self.lease)
-        user_messages = UserMessagesApi(
-            metadata, committer, scheduler, broker, messaging.listener_config.connection
-        )
+        attachments, user_messages = AttachmentsApi(*layers, credentials), UserMessagesApi(*layers)
         for api in (
             *(self.api, self._locator, self.repairs, self.disk_scan, machines),
             *(attachments, nodes, scrub, surplus, traffic, user_messages),
-            AdminApi(metadata, committer, broker, view.connections),
-            ArchiveApi(cluster, queues, self.snapshots),
-            AuthenticationApi(metadata, local, broker.logins, self.lease),
-            BackupApi(cluster, messaging, view),
-            BrowseApi(metadata, router),
-            ClientDetailsApi(cluster, messaging, self.ack_timeouts, client_rows),
-            ClientsApi(cluster, messaging, client_rows),
-            ConsoleHostApi(metadata, committer, local, broker),
-            DelayedApi(metadata, router, scheduler, self.delays),
-            DiscoveryApi(metadata, local, self.peers, self.lease),
-            ForcedRecoveryApi(cluster, committer, queues, self.replica_store),
-            HistoryApi(metadata, router),
-            MessageGroupsApi(metadata, router),
-            MessagesApi(metadata, committer, scheduler, queues, broker, user_messages.publish),
-            NodeLogsApi(metadata, local, self.peers, calls),
-            OverviewApi(cluster, messaging, self.listener, view),
-            RedriveApi(metadata, router, local, scheduler, queues),
-            ReplayApi(cluster, messaging, router),
-            RetentionLeaseApi(metadata, scheduler, queues),
-            RotationApi(cluster, committer, credentials, machines, broker, self.control, attachments),
-            SalvageApi(cluster, queues, self.repairs),
-            SurveyApi(metadata, router, calls, queues),
-            TailsApi(metadata, calls, queues, broker.invalidate_routes, self.clock.now),
-            TopologyApi(metadata, queues, calls),
-            TrafficControlApi(metadata, router, scheduler, queues, view),
+            AdminApi(*layers, view.connections),
+            ArchiveApi(*layers, self.snapshots),
+            AuthenticationApi(*layers),
+            BackupApi(*layers, view),
+            BrowseApi(*layers),
+            ClientDetailsApi(*layers, self.ack_timeouts, client_rows),
+            ClientsApi(*layers, client_rows),
+            ConsoleHostApi(*layers),
+            DelayedApi(*layers, self.delays),
+            DiscoveryApi(self.metadata, self.local, self.peers, self.lease),
+            ForcedRecoveryApi(*layers, self.replica_store),
+            HistoryApi(*layers),
+            MessageGroupsApi(*layers),
+            MessagesApi(*layers, user_messages.publish),
+            NodeLogsApi(*layers),
+            OverviewApi(*layers, self.listener, view),
+            RedriveApi(*layers),
+            ReplayApi(*layers),
+            RetentionLeaseApi(*layers),
+            RotationApi(*layers, credentials, machines, self.control, attachments),
+            SalvageApi(*layers, self.repairs),
+            SurveyApi(*layers),
+            TailsApi(*layers),
+            TopologyApi(*layers),
+            TrafficControlApi(*layers, view),
         ):
-            calls.methods |= api.methods
+            self.calls.methods |= api.methods
 
     # -- startup and shutdown -------------------------------------------------------------------------
 

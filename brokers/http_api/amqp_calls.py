@@ -8,6 +8,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import NOT_FOUND, OUTCOME_UNKNOWN, ControlError
 from brokers.engine.core.amqp.constants import Reply
 from brokers.http_api.errors import (
@@ -23,10 +24,10 @@ _ACCESS_REFUSED: Final = "Access refused."
 _TEMPORARY_REPLIES: Final = (Reply.CONNECTION_FORCED, Reply.RESOURCE_ERROR, Reply.INTERNAL_ERROR)
 
 
-def change_topology(request: Request, method: str, /, **params: object) -> None:
+def change_topology(request: Request, command: api.Command[Any]) -> None:
     """Declare, delete, purge, bind or unbind. Raises ``ApiError``."""
     try:
-        request.change(method, **params)
+        request.change(command)
     except ControlError as error:
         reply, explanation = _parse_rejection(error)
         if reply is Reply.ACCESS_REFUSED:
@@ -34,22 +35,22 @@ def change_topology(request: Request, method: str, /, **params: object) -> None:
         raise bad_request(explanation) from None
 
 
-def transfer_messages(request: Request, method: str, /, **params: object) -> Any:
+def transfer_messages(request: Request, command: api.Command[api.Result]) -> api.Result:
     """Call ``publish`` or ``get_messages`` and return the result. Raises ``ApiError``."""
     try:
-        return request.change(method, **params)
+        return request.change(command)
     except ControlError as error:
         reply, explanation = _parse_rejection(error)
-        if reply is Reply.ACCESS_REFUSED and method == "get_messages":
+        if reply is Reply.ACCESS_REFUSED and isinstance(command, api.GetMessages):
             raise not_authorized(error.text) from None
         text = explanation if reply is Reply.NOT_IMPLEMENTED else error.text
         raise bad_request(f"{reply.value} {text}") from None
 
 
-def resource_exists(request: Request, kind: str, vhost: str, name: str) -> bool:
-    """Return whether the resource exists. ``kind`` is ``queue`` or ``exchange``."""
+def resource_exists(request: Request, lookup: api.Command[Any]) -> bool:
+    """Return whether ``lookup`` finds its queue or exchange."""
     try:
-        request.cluster.call(kind, vhost=vhost, name=name)
+        request.cluster.call(lookup)
     except ControlError as error:
         if error.code != NOT_FOUND:
             raise

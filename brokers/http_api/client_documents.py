@@ -2,33 +2,32 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import unavailable
 from brokers.engine.control.rows import AMQP_0_9_1, Row
 from brokers.http_api.field_tables import table_from_control
 from brokers.http_api.gateway import Gateway
 from brokers.http_api.statistics import with_deliver, with_rates
 
-ClientKind = Literal["connections", "channels", "consumers"]
-
 
 def fetch_clients(
-    cluster: Gateway, kind: ClientKind, *, needs_all_nodes: bool = False, **filters: str
+    cluster: Gateway, command: api.ListClientDetails, *, needs_all_nodes: bool = False
 ) -> list[Row]:
-    """Return all rows that match the ``filters`` of the ``client_details`` call.
+    """Return all rows that match the filters of ``command``.
 
     The clients of a node that does not respond are left out, unless ``needs_all_nodes`` makes that an error.
     """
     rows: list[Row] = []
-    cursor: dict[str, int] = {}
     while True:
-        batch = cluster.call("client_details", kind=kind, after=cursor, **filters)
+        batch = cluster.call(command)
         if needs_all_nodes and batch["silent"]:
-            raise unavailable(f"{', '.join(batch['silent'])} did not list its {kind}; try again")
+            raise unavailable(f"{', '.join(batch['silent'])} did not list its {command.kind}; try again")
         rows += batch["rows"]
-        if not (cursor := batch["next"]):
+        if not batch["next"]:
             return rows
+        command.after = batch["next"]
 
 
 def _endpoints(row: Row) -> list[tuple[str, int]]:

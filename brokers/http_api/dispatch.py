@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import ACCESS_REFUSED, ControlError
 from brokers.http_api.errors import ApiError, not_authorized, not_found
 from brokers.http_api.gateway import Gateway
@@ -82,7 +83,7 @@ def authenticate(http: HttpRequest, cluster: Gateway, call: Call) -> User:
     """Verify the credentials and the route's tag. Blocks. Raises ``ApiError`` 401 or ``ControlError``."""
     try:
         account = cluster.call(
-            "authenticate", user=call.user, password=call.password, host=http.host, port=http.port
+            api.Authenticate(user=call.user, password=call.password, host=http.host, port=http.port)
         )
     except ControlError as error:
         if error.code == ACCESS_REFUSED:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.overview_rows import Listener
 from brokers.http_api.cluster_cache import ClusterCache, LengthHistory
@@ -26,9 +27,9 @@ class Gateway:
         self.listeners: Sequence[Listener] = ()
         self._cache = ClusterCache(lambda: connect().watch_node(node, {"periodic": True}))
 
-    def call(self, method: str, /, **params: object) -> Any:
-        """Call ``method`` on this gateway's node. Raises ``ControlError``."""
-        return self._connect().call(method, params, node=self.node, timeout=CALL_TIMEOUT_S)
+    def call(self, command: api.Command[api.Result]) -> api.Result:
+        """Run ``command`` on this gateway's node. Raises ``ControlError``."""
+        return self._connect().send(command, node=self.node, timeout=CALL_TIMEOUT_S)
 
     def snapshot(self) -> dict[str, Any]:
         """Return the result of the ``snapshot`` call from the cache. Raises ``ControlError``.
@@ -36,7 +37,7 @@ class Gateway:
         It reflects every queue creation and deletion that completed before this call. The rows are shared, and
         must not be modified.
         """
-        return self._cache.snapshot(self.call("sync_queues")["sequence"], CALL_TIMEOUT_S)
+        return self._cache.snapshot(self.call(api.SyncQueues())["sequence"], CALL_TIMEOUT_S)
 
     def history(self) -> LengthHistory:
         """Return the recent samples of all queues, and start collecting them if necessary."""

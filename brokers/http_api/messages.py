@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from brokers.engine.control import api
 from brokers.http_api.errors import bad_request, missing_resource, not_found
 from brokers.http_api.gateway import Gateway
 
@@ -102,14 +103,14 @@ class Request:
             problems = (f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors())
             raise bad_request("; ".join(problems)) from None
 
-    def change(self, method: str, /, **params: object) -> Any:
-        """Make a control call that changes something. The node authorizes and records it as this user's."""
-        actor = {"user": self.user.name, "peer": f"{self.http.host}:{self.http.port}"}
-        return self.cluster.call(method, actor=actor, **params)
+    def change(self, command: api.Command[api.Result]) -> api.Result:
+        """Run a command that changes something. The node authorizes and records it as this user's."""
+        command.actor = api.Actor(self.user.name, f"{self.http.host}:{self.http.port}")
+        return self.cluster.call(command)
 
     def definitions(self, section: str, **fields: object) -> list[dict[str, Any]]:
         """Return the items of a section of the definitions that have the given ``fields``. None matches any."""
-        items = self.cluster.call("list_definitions", sections=[section])[section]
+        items = self.cluster.call(api.ListDefinitions(sections=[section]))[section]
         return [item for item in items if all(value in (None, item[key]) for key, value in fields.items())]
 
     def definition(self, section: str, **fields: str) -> dict[str, Any]:
@@ -119,7 +120,7 @@ class Request:
         raise not_found()
 
     def has_vhost(self, name: str) -> bool:
-        return any(vhost["name"] == name for vhost in self.cluster.call("list_vhosts"))
+        return any(vhost.name == name for vhost in self.cluster.call(api.ListVhosts()))
 
     def require_vhost(self, name: str) -> None:
         """Raise ``ApiError`` 404 unless the virtual host exists."""

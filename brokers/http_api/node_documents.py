@@ -7,8 +7,9 @@ import ssl
 from typing import Any, Final
 
 from brokers.engine import RABBITMQ_VERSION, __version__
-from brokers.engine.control.overview_rows import Listener
-from brokers.engine.control.rows import Row, parse_row
+from brokers.engine.control import api
+from brokers.engine.control.overview_rows import Listener, NodeDetails
+from brokers.engine.control.rows import Row
 from brokers.engine.core.routing.tables import TABLES
 from brokers.http_api.errors import not_found
 from brokers.http_api.gateway import Gateway
@@ -26,19 +27,18 @@ EXCHANGE_TYPES: Final = [
 _CONTEXT_DESCRIPTIONS: Final = {"http": "RabbitMQ Management", "http/prometheus": "RabbitMQ Prometheus"}
 
 
-def find_node(overview: Row, name: str) -> Row:
+def find_node(overview: api.Overview, name: str) -> Row:
     """Return a node from the result of the ``overview`` call. Raises ``ApiError`` 404."""
-    node: Row
     for node in overview["nodes"]:
         if node["name"] == name:
             return node
     raise not_found()
 
 
-def listeners_of(cluster: Gateway, details: Row) -> list[Listener]:
-    """Return the ports in a ``NodeDetails`` row, and those of this process if it serves that node."""
-    own = cluster.listeners if details["node"] == cluster.node else ()
-    return [*(parse_row(Listener, row) for row in details["listeners"]), *own]
+def listeners_of(cluster: Gateway, details: NodeDetails) -> list[Listener]:
+    """Return the ports of a node, and those of this process if it serves that node."""
+    own = cluster.listeners if details.node == cluster.node else ()
+    return [*details.listeners, *own]
 
 
 def contexts(cluster: Gateway) -> list[dict[str, Any]]:

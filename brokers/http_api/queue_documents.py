@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import NO_QUORUM, TIMEOUT, ControlError
 from brokers.engine.control.rows import Row
 from brokers.engine.core.queue.arguments import QUEUE_TYPE
@@ -15,14 +16,12 @@ from brokers.http_api.statistics import QueueStatistics, application_queues
 
 def fetch_queue(cluster: Gateway, vhost: str, name: str) -> Row:
     """Return the leader's current statistics, or the last known ones if the leader cannot provide them."""
-    row: Row
     try:
-        row = cluster.call("queue_at_leader", vhost=vhost, name=name)
+        return cluster.call(api.GetQueueAtLeader(vhost=vhost, name=name))
     except ControlError as error:
         if error.code not in (NO_QUORUM, TIMEOUT):
             raise
-        row = cluster.call("queue", vhost=vhost, name=name)
-    return row
+        return cluster.call(api.GetQueue(vhost=vhost, name=name))
 
 
 def replicated_queues(snapshot: Row) -> list[Row]:

@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from brokers.engine.control import api
+from brokers.engine.control.overview_rows import Traffic
 from brokers.engine.control.rows import Row
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.http_api.cluster_cache import SAMPLE_INTERVAL_S, LengthHistory, QueueKey, QueueSample
@@ -158,19 +160,19 @@ def _add_counters(parts: Iterable[Counters]) -> defaultdict[str, list[float]]:
     return totals
 
 
-def churn_rates(traffic: Iterable[Row]) -> dict[str, Any]:
-    """Return the summed churn of the nodes in ``traffic``, which holds ``Traffic`` rows."""
-    totals = _add_counters(node["churn"] for node in traffic)
+def churn_rates(traffic: Iterable[Traffic]) -> dict[str, Any]:
+    """Return the summed churn of the nodes in ``traffic``."""
+    totals = _add_counters(node.churn for node in traffic)
     return with_rates({name: totals[counter] for name, counter in _CHURN.items()})
 
 
-def _vhost_counters(traffic: Iterable[Row], vhosts: Collection[str]) -> Counters:
-    return _add_counters(
-        node["vhosts"][name] for node in traffic for name in vhosts if name in node["vhosts"]
-    )
+def _vhost_counters(traffic: Iterable[Traffic], vhosts: Collection[str]) -> Counters:
+    return _add_counters(node.vhosts[name] for node in traffic for name in vhosts if name in node.vhosts)
 
 
-def message_stats(traffic: Iterable[Row], vhosts: Collection[str], queues: Collection[Row]) -> dict[str, Any]:
+def message_stats(
+    traffic: Iterable[Traffic], vhosts: Collection[str], queues: Collection[Row]
+) -> dict[str, Any]:
     """Return the summed ``message_stats`` of virtual hosts. ``queues`` are the queues in them."""
     totals = _vhost_counters(traffic, vhosts)
     stats = {
@@ -192,7 +194,7 @@ def vhost_statistics(request: Request, vhosts: Iterable[str]) -> dict[str, dict[
     queues: defaultdict[str, list[Row]] = defaultdict(list)
     for row in application_queues(request.cluster.snapshot()):
         queues[row["vhost"]].append(row)
-    traffic, statistics = request.cluster.call("traffic"), QueueStatistics.for_request(request)
+    traffic, statistics = request.cluster.call(api.GetTraffic()), QueueStatistics.for_request(request)
     documents = {}
     for name in vhosts:
         counters = _vhost_counters(traffic, [name])

@@ -12,7 +12,6 @@ import secrets
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from brokers.engine.cluster_format import OLDEST_FORMAT
 from brokers.engine.config import (
@@ -22,9 +21,9 @@ from brokers.engine.config import (
     ConfigError,
     default_cluster_port,
 )
-from brokers.engine.control import join_secret
+from brokers.engine.control import api, join_secret
 from brokers.engine.control.client import ControlClient, Endpoint
-from brokers.engine.control.protocol import ATTACH, ControlError
+from brokers.engine.control.protocol import ControlError
 from brokers.engine.credentials import Credential
 from brokers.engine.files import locked, write_atomically
 from brokers.engine.peer_list import configured_peers
@@ -64,7 +63,7 @@ class Attachment:
         join_secret.require_key()
         self._home = home.absolute()
         self._peers = peers
-        self._params = {"console": secrets.token_hex(8)} if is_following else {}
+        self._command = api.Attach(console=secrets.token_hex(8) if is_following else "")
         amqp_port = env.MQ_AMQP_PORT or DEFAULT_AMQP_PORT
         self._default_port = default_cluster_port(amqp_port)
         self._preferred: Endpoint | None = None
@@ -86,14 +85,14 @@ class Attachment:
         """
         key = join_secret.require_key()
         failures: list[str] = []
-        answers: list[dict[str, Any]] = []
+        answers: list[api.Attachment] = []
         asked: set[Endpoint] = set()
         for endpoint in self._candidates(failures):
             if endpoint in asked:
                 continue
             asked.add(endpoint)
             try:
-                answer = ControlClient.for_applicant(endpoint, key).call(ATTACH, self._params)
+                answer = ControlClient.for_applicant(endpoint, key).send(self._command)
             except ControlError as error:
                 failures.append(f"{endpoint.host}: {error.text}")
                 continue
@@ -122,9 +121,13 @@ class Attachment:
                 Endpoint("peer", node.host, node.peer) for node in ClusterConfig.load(self._home).nodes
             )
 
-    def _store(self, answer: dict[str, Any]) -> ClusterConfig:
+    def _store(self, answer: api.Attachment) -> ClusterConfig:
         path = ClusterConfig.path(self._home)
-        members = {name: answer[name] for name in ("cluster_id", "name", "next_id", "nodes")}
+        members = {
+            name: value
+            for name, value in answer.items()
+            if name in ("cluster_id", "name", "next_id", "nodes")
+        }
         # cluster.json comes last, because its presence promises the credentials.
         contents = {
             path.parent / Credential.SECRET: answer["key"],
@@ -156,9 +159,7 @@ def fetch_reports(home: Path) -> None:
         try:
             for kind in REPORT_KINDS:
                 known = [path.stem for path in config.reports_dir(home, kind).glob("*.json")]
-                for at, report in control.call(
-                    "reports", {"kind": kind, "known": known}, node=node.name
-                ).items():
+                for at, report in control.send(api.ListReports(kind, known), node=node.name).items():
                     config.save_report(kind, int(at), report)
         except ControlError as error:
             _log.info("the audit reports of %s will be fetched later: %s", node.name, error.text)

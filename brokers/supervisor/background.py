@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.engine.config import ClusterConfig, ConfigError
+from brokers.engine.control import api
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.log_files import log_dir
@@ -136,7 +137,7 @@ def _wait_until_ready(config: ClusterConfig, is_keeper_alive: Callable[[], bool]
     straggler_deadline = None
     while straggler_deadline is None or time.monotonic() < straggler_deadline:
         try:
-            snapshot = client.call("snapshot", timeout=2.0)
+            snapshot = client.send(api.GetSnapshot(), timeout=2.0)
         except ControlError as error:
             # The nodes are still starting. The keeper exits if they fail to start.
             status = error.text

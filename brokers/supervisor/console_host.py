@@ -10,18 +10,18 @@ import secrets
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from brokers.engine.config import LOOPBACK, ClusterConfig
-from brokers.engine.control.client import READ_ONLY_METHODS, ControlClient
-from brokers.engine.control.protocol import CONSOLE_TOKEN, NOT_FOUND, ControlError
+from brokers.engine.control import api
+from brokers.engine.control.client import ControlClient
+from brokers.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.files import write_atomically
 
 DATABASE: Final = "console.sqlite3"
 WORKER_GONE_TIMEOUT_S: Final = 20.0
 """Time for which the Celery worker of a failed machine may still appear as a consumer of the task queue."""
-CALL_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.5
 _TAKEOVER_FILE: Final = "console-takeover"
 _FENCING_FILE: Final = "console-token"
@@ -67,11 +67,11 @@ def remove_token(home: Path) -> None:
     (home / _FENCING_FILE).unlink(missing_ok=True)
 
 
-def with_token(home: Path, method: str, params: dict[str, Any]) -> dict[str, Any]:
-    """Return the parameters of a control call, with this console's fencing token if the call needs one."""
-    if method in READ_ONLY_METHODS or not (home / _FENCING_FILE).exists():
-        return params
-    return {**params, CONSOLE_TOKEN: (home / _FENCING_FILE).read_text(encoding="ascii")}
+def with_token(home: Path, command: api.Command[api.Result]) -> api.Command[api.Result]:
+    """Add this console's fencing token to ``command`` if it needs one, and return the command."""
+    if command.effect != "read" and (home / _FENCING_FILE).exists():
+        command.console_token = (home / _FENCING_FILE).read_text(encoding="ascii")
+    return command
 
 
 def claim(home: Path, tasks_queue: str) -> None:
@@ -81,7 +81,7 @@ def claim(home: Path, tasks_queue: str) -> None:
     """
     config = ClusterConfig.load(home)
     control = ControlClient.from_config(config)
-    host = str(_call_local_node(config, control, "console_host", {})["host"])
+    host = _call_local_node(config, control, api.GetConsoleHost())["host"]
     is_alone = len(config.local_nodes) == len(config.nodes)
     if host != config.host and not is_alone:
         if host and not (home / _TAKEOVER_FILE).exists():
@@ -93,31 +93,31 @@ def claim(home: Path, tasks_queue: str) -> None:
             time.sleep(_POLL_INTERVAL_S)
     token = secrets.token_hex(16)
     write_atomically(home / _FENCING_FILE, token.encode())
-    _call_local_node(config, control, "set_console_host", {"host": config.host, "token": token})
+    _call_local_node(config, control, api.SetConsoleHost(config.host, token))
 
 
 def check(home: Path) -> None:
     """Raise ``ConsoleElsewhere`` if another machine has taken over, and ControlError without a majority."""
     config = ClusterConfig.load(home)
-    host = str(_call_local_node(config, ControlClient.from_config(config), "console_host", {})["host"])
+    host = _call_local_node(config, ControlClient.from_config(config), api.GetConsoleHost())["host"]
     if host not in ("", config.host):
         raise ConsoleElsewhere(host)
 
 
 def _call_local_node(
-    config: ClusterConfig, control: ControlClient, method: str, params: dict[str, Any]
-) -> Any:
+    config: ClusterConfig, control: ControlClient, command: api.Command[api.Result]
+) -> api.Result:
     """Call a node of this machine, if it has one."""
     *others, last = config.nearest_nodes
     for node in others:
         with suppress(ControlError):  # The last node's error is reported.
-            return control.call(method, params, node=node.name, timeout=CALL_TIMEOUT_S)
-    return control.call(method, params, node=last.name, timeout=CALL_TIMEOUT_S)
+            return control.send(command, node=node.name)
+    return control.send(command, node=last.name)
 
 
 def _has_consumers(control: ControlClient, queue: str) -> bool:
     try:
-        return bool(control.call("queue", {"vhost": CONSOLE_VHOST, "name": queue})["consumers"])
+        return bool(control.send(api.GetQueue(vhost=CONSOLE_VHOST, name=queue))["consumers"])
     except ControlError as error:
         if error.code == NOT_FOUND:
             return False

@@ -6,11 +6,12 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
+from brokers.engine.control import api
+from brokers.engine.control.api import Survivor
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.survivors import (
-    Survivor,
     has_majority,
     most_complete,
     survivors_by_group,
@@ -36,7 +37,7 @@ def diagnose(control: ControlClient, snapshot: Mapping[str, Any]) -> list[str]:
             unreachable.add(node["id"])
             continue
         try:
-            responses.append(control.call("survivors", {"topology": False}, node=node["name"]))
+            responses.append(control.send(api.ListSurvivors(topology=False), node=node["name"]))
         except ControlError as error:
             _log.warning("%s did not report its replicas: %s", node["name"], error.text)
             unreachable.add(node["id"])

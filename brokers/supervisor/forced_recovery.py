@@ -29,12 +29,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from brokers.engine.config import INVITATIONS, RECOVERIES, REMOVALS, ROTATIONS, ClusterConfig
+from brokers.engine.control import api
+from brokers.engine.control.api import Survivor
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.log_files import log_dir
 from brokers.engine.node.cluster.survivors import (
-    Survivor,
     has_majority,
     most_complete,
     survivors_by_group,
@@ -48,7 +49,7 @@ STEP_TIMEOUT_S: Final = 180.0
 CALL_TIMEOUT_S: Final = 3600.0
 """Time limit for one control call, which may read the node's entire log."""
 
-Responses = Mapping[str, Mapping[str, Any]]
+Responses = Mapping[str, api.Survivors]
 """Maps each node's name to the state of its replicas, as the ``survivors`` control call reports it."""
 
 
@@ -223,17 +224,18 @@ class ForcedRecovery:
                     f"{name} is not listed as lost but does not respond. Start it (mqconsole cluster run on "
                     "its machine), or list it with --lost if its disk is gone"
                 )
-        for name, stamps in (await self._poll_nodes("read its log", method="verify_log")).items():
+        for name, stamps in (await self._poll_nodes("read its log", api.VerifyLog())).items():
             self._last_message |= {(name, group): stamp for group, stamp in stamps}
         if self._lost:
-            return await self._poll_nodes("answer")
+            return await self._poll_nodes("answer", api.ListSurvivors())
         # A node learns from its peers that its log is outdated.
         return await self._poll_nodes(
             "connect to all other nodes",
+            api.ListSurvivors(),
             lambda name, response: len(response["linked"]) == len(self._surviving_nodes) - 1,
         )
 
-    def _newest_topology(self, responses: Responses) -> Mapping[str, Any]:
+    def _newest_topology(self, responses: Responses) -> api.Survivors:
         """Return the response of the node with the most complete metadata replica."""
         newest = responses[
             self._surviving_nodes[most_complete(survivors_by_group(responses.values())[METADATA_GROUP]).node]
@@ -269,7 +271,7 @@ class ForcedRecovery:
 
     async def _is_running(self, name: str) -> bool:
         try:
-            await self._call(name, "ping")
+            await self._call(name, api.Ping())
         except ControlError:
             return False
         return True
@@ -326,60 +328,61 @@ class ForcedRecovery:
         self, before: Responses, lost: Mapping[str, int], report: Mapping[str, Any]
     ) -> None:
         for name in self._surviving_nodes.values():
-            await self._call(name, "declare_lost", lost=lost, report=report)
+            await self._call(name, api.DeclareLost(lost, report))
         for name in self._surviving_nodes.values():
-            await self._call(name, "shutdown")
-        await self._poll_nodes("start again", lambda name, response: response["boot"] != before[name]["boot"])
+            await self._call(name, api.Shutdown())
+        await self._poll_nodes(
+            "start again",
+            api.ListSurvivors(),
+            lambda name, response: response["boot"] != before[name]["boot"],
+        )
 
     async def _force_recovery(self) -> None:
         await self._force_single_voter([METADATA_GROUP])
-        responses = await self._poll_nodes("learn the topology", lambda name, response: response["current"])
-        await self._call(
-            self.local_nodes[0],
-            "give_up_nodes",
-            next_group=max(survivors_by_group(responses.values())) + 1,
-            keep_nodes=not self._lost,
+        responses = await self._poll_nodes(
+            "learn the topology", api.ListSurvivors(), lambda name, response: response["current"]
         )
+        next_group = max(survivors_by_group(responses.values())) + 1
+        await self._call(self.local_nodes[0], api.GiveUpNodes(next_group, keep_nodes=not self._lost))
         await self._force_single_voter([group for group, _, _ in self._newest_topology(responses)["queues"]])
 
     async def _force_single_voter(self, group_ids: Sequence[int]) -> None:
         """Reduce each group without a majority to one voter, and wait until it is elected."""
-        groups = survivors_by_group((await self._poll_nodes("answer")).values())
+        groups = survivors_by_group((await self._poll_nodes("answer", api.ListSurvivors())).values())
         waiting = [group for group in group_ids if not has_majority(groups.get(group, []))]
         forced = {}
         for group in waiting:
             survivors = groups.get(group, [])
             node = self._surviving_nodes[most_complete(survivors).node] if survivors else self.local_nodes[0]
             term = forced[node, group] = max((survivor.term for survivor in survivors), default=0)
-            await self._call(node, "force_single_voter", group=group, term=term)
+            await self._call(node, api.ForceSingleVoter(group, term))
             for other in survivors:
                 if other.required_index > most_complete(survivors).last:
-                    await self._call(self._surviving_nodes[other.node], "accept_loss", groups=[group])
+                    await self._call(self._surviving_nodes[other.node], api.AcceptLoss([group]))
 
-        def has_elected(name: str, response: Mapping[str, Any]) -> bool:
+        def has_elected(name: str, response: api.Survivors) -> bool:
             # The forced entry uses the next term; a later term starts only once that entry is on disk.
-            replicas = (Survivor(*row) for row in response["survivors"])
             return all(
                 survivor.last_term > forced[name, survivor.group] + 1
-                for survivor in replicas
+                for survivor in response["survivors"]
                 if (name, survivor.group) in forced
             )
 
-        await self._poll_nodes("elect leaders", has_elected)
+        await self._poll_nodes("elect leaders", api.ListSurvivors(), has_elected)
 
     async def _poll_nodes(
         self,
         action: str,
-        is_done: Callable[[str, Any], bool] = lambda name, answer: True,
-        method: str = "survivors",
-    ) -> dict[str, Any]:
+        command: api.Command[api.Result],
+        is_done: Callable[[str, api.Result], bool] = lambda name, answer: True,
+    ) -> dict[str, api.Result]:
         """Poll each surviving node until ``is_done`` accepts its response. Return the responses."""
         responses = {}
         for name in self._surviving_nodes.values():
             deadline = time.monotonic() + STEP_TIMEOUT_S
             while True:
                 try:
-                    responses[name], detail = await self._call(name, method), "see its log"
+                    responses[name], detail = await self._call(name, command), "see its log"
                     if is_done(name, responses[name]):
                         break
                 except ControlError as error:
@@ -392,8 +395,8 @@ class ForcedRecovery:
                 await asyncio.sleep(0.2)
         return responses
 
-    async def _call(self, node: str, method: str, **params: Any) -> Any:
-        return await asyncio.to_thread(self._control.call, method, params, node=node, timeout=CALL_TIMEOUT_S)
+    async def _call(self, node: str, command: api.Command[api.Result]) -> api.Result:
+        return await asyncio.to_thread(lambda: self._control.send(command, node=node, timeout=CALL_TIMEOUT_S))
 
 
 def _format_time(stamp: int) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError
+from brokers.engine.control import api
 from brokers.engine.control.client import CallTimeoutError, ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.control.rows import Node, parse_row
@@ -40,7 +41,7 @@ def check_live(home: Path) -> str:
         else:
             config = ClusterConfig.load(home)
             for node in config.local_nodes:
-                ControlClient.from_config(config).call("ping", node=node.name, timeout=RESPONSE_TIMEOUT_S)
+                ControlClient.from_config(config).send(api.Ping(), node=node.name, timeout=RESPONSE_TIMEOUT_S)
     except CallTimeoutError as error:
         raise Unhealthy(error.text) from error
     except TimeoutError as error:
@@ -65,7 +66,7 @@ def check_ready(home: Path, *, allow_data_loss: bool = False) -> str:
         config = ClusterConfig.load(home)
         control = ControlClient.from_config(config)
         for node in config.local_nodes:
-            status = control.call("snapshot", {"queues": False}, node=node.name, timeout=RESPONSE_TIMEOUT_S)
+            status = control.send(api.GetSnapshot(queues=False), node=node.name, timeout=RESPONSE_TIMEOUT_S)
             own_row = next((row for row in status["nodes"] if row["name"] == node.name), None)
             if own_row is None:
                 raise Unhealthy(f"{node.name} is not a member of the cluster")

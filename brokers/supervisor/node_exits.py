@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.engine.config import ClusterConfig, ConfigError
+from brokers.engine.control import api
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.log_rows import ExitReason, LogQuery, NodeExit
 from brokers.engine.control.protocol import ControlError
@@ -117,12 +118,11 @@ class ExitRecorder:
         client = ControlClient.from_config(config)
         log = read_node_log(self._home, self._node, LogQuery())
         log = replace(log, last_exit=self._record.last_exit, started_at=None)
-        params = {"node": self._node, "log": asdict(log)}
         failures: list[str] = []
 
         def send(node: str) -> None:
             try:
-                client.call("report_node_exit", params, node=node)
+                client.send(api.ReportNodeExit(self._node, log), node=node)
             except ControlError as error:
                 failures.append(f"{node}: {error.code}")
 

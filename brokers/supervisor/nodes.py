@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any, Final
 
 from brokers.engine.config import ClusterConfig, ConfigError
@@ -40,14 +41,14 @@ def node_process_spec(config: ClusterConfig, name: str) -> ProcessSpec:
     )
 
 
-def has_quorum(snapshot: dict[str, Any]) -> bool:
+def has_quorum(snapshot: Mapping[str, Any]) -> bool:
     """Return whether the metadata group has a leader and a majority of the nodes is running."""
     nodes = snapshot["nodes"]
     running = sum(_is_serving(node) for node in nodes)
     return snapshot["metadata"]["leader"] is not None and 2 * running > len(nodes)
 
 
-def are_all_nodes_ready(snapshot: dict[str, Any]) -> bool:
+def are_all_nodes_ready(snapshot: Mapping[str, Any]) -> bool:
     """Return whether there is a quorum and every node is serving."""
     return has_quorum(snapshot) and all(_is_serving(node) for node in snapshot["nodes"])
 

@@ -8,10 +8,11 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from brokers.engine import machine_keys
 from brokers.engine.config import LOOPBACK, SECRET_BYTES, ClusterConfig
+from brokers.engine.control import api
 from brokers.engine.control.client import CONNECT_TIMEOUT_S, ControlClient, endpoints_of
 from brokers.engine.control.protocol import NO_QUORUM, ControlError
 from brokers.engine.core.amqp import methods
@@ -67,7 +68,7 @@ class Rotator:
 
     def run(self) -> None:
         try:
-            self._step("status")
+            self._step(api.RotationStatus(*self._rotation))
         except RotationFailed as failure:
             raise RotationFailed(
                 f"The {self._label} was not rotated: {failure}. Every node must be running and reachable. Start "
@@ -94,18 +95,18 @@ class Rotator:
         """
         certificates: dict[str, str] = {}
         if self._credential is Credential.CERTIFICATES:
-            for name, response in self._step("begin").items():
+            for name, response in self._step(api.RotationBegin(*self._rotation)).items():
                 certificates[self._config.node(name).host] = response["certificate"]
-            self._step("trust", certificates=certificates)
+            self._step(api.RotationTrust(*self._rotation, certificates))
             values = [certificate.encode() for certificate in certificates.values()]
         else:
             value = secrets.token_hex(SECRET_BYTES)
-            self._step("begin", value=value)
+            self._step(api.RotationBegin(*self._rotation, value))
             values = [bytes.fromhex(value) if self._credential is Credential.SECRET else value.encode()]
-        self._step("activate")
+        self._step(api.RotationActivate(*self._rotation))
         if self._credential is not Credential.CONSOLE_PASSWORD:
-            self._step("reconnect", certificates=certificates)
-        self._step("retire")
+            self._step(api.RotationReconnect(*self._rotation, certificates))
+        self._step(api.RotationRetire(*self._rotation))
         return sorted(map(fingerprint, values))
 
     def _verify(self, fingerprints: list[str]) -> None:
@@ -123,8 +124,9 @@ class Rotator:
                     raise RotationFailed(f"{name} still accepts the old value")
         # This also shows that the attempts above did not fail because a node was down.
         deadline = time.monotonic() + SETTLE_TIMEOUT_S
-        expected = {"accepted": fingerprints, "revoked_connections": 0}
-        while behind := [name for name, status in self._step("status").items() if status != expected]:
+        expected: api.AcceptedValues = {"accepted": fingerprints, "revoked_connections": 0}
+        check = api.RotationStatus(*self._rotation)
+        while behind := [name for name, status in self._step(check).items() if status != expected]:
             if time.monotonic() > deadline:
                 raise RotationFailed(f"another value is still accepted or in use on {', '.join(behind)}")
             time.sleep(POLL_INTERVAL_S)
@@ -139,20 +141,25 @@ class Rotator:
         return ControlClient(endpoints_of(config), secret, None if links is None else links.client)
 
     def _record_state(self, state: str) -> None:
-        self._step("note", report=new_report(self._config, credential=str(self._credential), state=state))
+        report = new_report(self._config, credential=str(self._credential), state=state)
+        self._step(api.RotationNote(*self._rotation, report))
 
-    def _step(self, step: str, **params: object) -> dict[str, Any]:
+    @property
+    def _rotation(self) -> tuple[Credential, str, list[str]]:
+        """The parameters that every step starts with."""
+        return self._credential, self._id, self._nodes
+
+    def _step(self, step: api.RotationStep[api.Result]) -> dict[str, api.Result]:
         """Run a rotation step on all nodes. The fixed order lets the first node reject a concurrent rotation."""
-        params |= {"credential": str(self._credential), "id": self._id, "nodes": self._nodes}
-        return {name: self._call(name, f"rotation_{step}", params) for name in self._nodes}
+        return {name: self._call(name, step) for name in self._nodes}
 
-    def _call(self, name: str, method: str, params: dict[str, object]) -> Any:
+    def _call(self, name: str, step: api.RotationStep[api.Result]) -> api.Result:
         deadline = time.monotonic() + SETTLE_TIMEOUT_S
         while True:
             # The steps change the credentials of this client, too.
             control = ControlClient.from_config(ClusterConfig.load(self._config.home))
             try:
-                return control.call(method, params, node=name, timeout=STEP_TIMEOUT_S)
+                return control.send(step, node=name, timeout=STEP_TIMEOUT_S)
             except ControlError as error:
                 if error.code != NO_QUORUM or time.monotonic() > deadline:
                     raise RotationFailed(error.text) from error
@@ -161,7 +168,7 @@ class Rotator:
 
 def _responds(control: ControlClient, node: str) -> bool:
     try:
-        control.call("ping", node=node)
+        control.send(api.Ping(), node=node)
     except ControlError:
         return False
     return True

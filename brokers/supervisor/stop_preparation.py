@@ -7,15 +7,16 @@ stop, so that machines that are stopped concurrently take turns.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from brokers.engine.config import ClusterConfig, ConfigError
+from brokers.engine.control import api
 from brokers.engine.control.client import CallTimeoutError, ControlClient
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.control.rows import Node, Replica, Row, parse_row
+from brokers.engine.control.rows import Node, Replica, parse_row
 from brokers.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
 
 POLL_INTERVAL_S: Final = 0.5
@@ -37,7 +38,7 @@ class Assessment:
     """The reason why neither waiting nor transferring leaderships can help."""
 
 
-def assess_stop(snapshot: Row, stopping: Set[str]) -> Assessment:
+def assess_stop(snapshot: Mapping[str, Any], stopping: Set[str]) -> Assessment:
     """Assess stopping the nodes named ``stopping``, from a snapshot of the control API."""
     nodes = [parse_row(Node, row) for row in snapshot["nodes"]]
     names, others = {node.name for node in nodes}, [node for node in nodes if node.name not in stopping]
@@ -126,7 +127,7 @@ def _wait_until_spared(
             _announce(control, names)
             # Sleep first, so that the announcements of machines that are stopped concurrently have arrived.
             time.sleep(POLL_INTERVAL_S)
-            assessment = assess_stop(control.call("snapshot", node=min(names)), names)
+            assessment = assess_stop(control.send(api.GetSnapshot(), node=min(names)), names)
         except CallTimeoutError as error:
             # Unlike a node that is not running, a slow one may be what keeps the majority.
             if time.monotonic() >= deadline:
@@ -151,4 +152,4 @@ def _wait_until_spared(
 
 def _announce(control: ControlClient, names: Set[str], *, transfer: bool = False) -> int:
     """Announce the stop on each node. Return the number of leadership transfers in progress."""
-    return sum(control.call("prepare_stop", {"transfer": transfer}, node=name)["pending"] for name in names)
+    return sum(control.send(api.PrepareStop(transfer), node=name)["pending"] for name in names)

@@ -20,7 +20,8 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from brokers.engine.config import ClusterConfig, NodeConfig
-from brokers.engine.control.client import CALL_TIMEOUT_S, IDEMPOTENT_METHODS, ControlClient
+from brokers.engine.control.api import READ_TIMEOUT_S
+from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.supervisor.nodes import are_all_nodes_ready, has_quorum
@@ -43,7 +44,7 @@ def remove_home(home: Path) -> None:
 
 
 class Control(ControlClient):
-    """A control client with a long timeout for writes. Repeatable calls time out as usual and try the next node."""
+    """A control client with a long timeout. The calls that tests poll time out as usual and try the next node."""
 
     def call(
         self,
@@ -54,7 +55,7 @@ class Control(ControlClient):
         timeout: float | None = None,
         skip_unavailable: bool = False,
     ) -> Any:
-        default_timeout = CALL_TIMEOUT_S if method in IDEMPOTENT_METHODS else WAIT_TIMEOUT_S
+        default_timeout = READ_TIMEOUT_S if method in ("ping", "snapshot", "queue") else WAIT_TIMEOUT_S
         return super().call(
             method, params, node=node, timeout=timeout or default_timeout, skip_unavailable=skip_unavailable
         )

@@ -11,11 +11,11 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from brokers.engine.control.api import COMMANDS
 from brokers.engine.control.definitions import SECTIONS
 from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.engine.node.cluster.internal_vhost import PLACEMENT_METHODS
 from tests.cluster.clients import channel_on, connect
 from tests.cluster.harness import Cluster
 
@@ -48,8 +48,8 @@ def test_control_methods_reject_console_vhost_except_for_replica_placement(own_c
         own_cluster.control.call("no_such_method")
     assert unknown.value.code == UNKNOWN_METHOD
     methods = set(unknown.value.text.partition("available methods: ")[2].split(", "))
-    assert methods > PLACEMENT_METHODS
-    for method in methods - PLACEMENT_METHODS:
+    assert methods == COMMANDS.keys()
+    for method in (name for name in methods if not COMMANDS[name].allows_console_vhost):
         with pytest.raises(ControlError, match="reserved for the console"):
             own_cluster.control.call(method, {"vhost": CONSOLE_VHOST, "name": TASKS})
 

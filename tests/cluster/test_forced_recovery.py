@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ClusterConfig
+from brokers.engine.control.api import Survivor
 from brokers.engine.node.cluster.snapshots import METADATA_SNAPSHOT_ENTRIES
-from brokers.engine.node.cluster.survivors import Survivor
 from brokers.supervisor.forced_recovery import new_report, recover
 from mqconsole.audit.models import Event
 from mqconsole.audit.tasks import MACHINE_INVITED_EVENT, MACHINES_LOST_EVENT, export_audit_head

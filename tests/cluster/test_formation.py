@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ClusterConfig
+from brokers.engine.control.api import Survivor
 from brokers.engine.control.client import ControlClient, Endpoint, client_tls
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.node.cluster.survivors import Survivor
 from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.supervisor.health import Unhealthy, check_live, check_ready
 from tests.cluster.machines import Machine, Machines, require_namespaces

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import pika
 import pytest
 
-from brokers.adapters.embedded.cluster import TRANSFER_TIMEOUT_S, EmbeddedCluster
+from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.engine.control.api import TransferLeadership
 from brokers.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
 from tests.cluster.clients import channel_on, connect, count, wait_until_closed
 from tests.cluster.harness import Cluster
@@ -131,7 +132,9 @@ def test_transfer_to_hung_node_reports_conflict(cluster: Cluster, busy: bool) ->
     cluster.pause(target)
     try:
         with pytest.raises(ControlError, match=f"{target} did not become the leader") as exc_info:
-            cluster.control.call("transfer_leadership", params, node=leader, timeout=TRANSFER_TIMEOUT_S)
+            cluster.control.call(
+                "transfer_leadership", params, node=leader, timeout=TransferLeadership.timeout_s
+            )
     finally:
         cluster.resume(target)
         traffic.stop_publishing()

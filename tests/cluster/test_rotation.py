@@ -18,6 +18,7 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.engine.config import ClusterConfig
+from brokers.engine.control import api
 from brokers.engine.control.client import ControlClient, endpoints_of, watch
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
@@ -73,11 +74,11 @@ def interrupt(home: Path, credential: Credential, after: int) -> None:
     class Interrupted(Rotator):
         calls = 0
 
-        def _call(self, name: str, method: str, params: dict[str, object]) -> Any:
-            self.calls += method not in ("rotation_status", "rotation_note")
+        def _call(self, name: str, step: api.RotationStep[Any]) -> Any:
+            self.calls += step.method not in ("rotation_status", "rotation_note")
             if self.calls > after:
                 raise KeyboardInterrupt
-            return super()._call(name, method, params)
+            return super()._call(name, step)
 
     with pytest.raises(KeyboardInterrupt):
         Interrupted(home, credential, print).run()
@@ -149,11 +150,11 @@ def test_a_rotation_is_refused_while_a_node_is_down_and_can_be_interrupted(
 def test_a_later_rotation_supersedes_an_earlier_one(make_cluster: Callable[..., Cluster]) -> None:
     home = make_cluster(nodes=1).start().config.home
     earlier, later = (Rotator(home, Credential.SECRET, print) for _ in range(2))
-    earlier._step("begin", value="1" * 64)
-    later._step("begin", value="2" * 64)
-    for step in ("activate", "retire"):
+    earlier._step(api.RotationBegin(*earlier._rotation, "1" * 64))
+    later._step(api.RotationBegin(*later._rotation, "2" * 64))
+    for step in (api.RotationActivate, api.RotationRetire):
         with pytest.raises(RotationFailed, match="another rotation"):
-            earlier._step(step)
+            earlier._step(step(*earlier._rotation))
 
 
 SHORTEN_AUDIT_INTERVAL_SCRIPT = """

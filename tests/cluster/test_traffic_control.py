@@ -92,7 +92,7 @@ def test_invalid_requests_are_refused(cluster: Cluster) -> None:
     declare(cluster, "plain")
     for method, name, params, error in (
         ("pause_queue", "events", {}, "only classic and quorum"),
-        ("pause_queue", "plain", {"duration": -1}, "number of seconds"),
+        ("pause_queue", "plain", {"duration": -1}, "invalid value -1 for 'duration'"),
         ("resume_queue", "plain", {"rate": 0}, "messages per second"),
         ("reset_breaker", "plain", {}, "no circuit breaker"),
     ):

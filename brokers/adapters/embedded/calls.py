@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Protocol, TypedDict
 
-from brokers.adapters.interfaces.content import SourceKey
+from brokers.adapters.interfaces.content import DELAYED, SourceKey
+from brokers.engine.control.api import Command, Result, StoreKind
 
-COMMIT_TIMEOUT_S: Final = 20.0
-"""The timeout for calls that wait for a Raft commit. It exceeds the nodes' own timeout of 15 seconds."""
 
-Call = Callable[..., Any]
-"""``call(method, params, timeout, node)`` calls the given node, or any node. Raises ``ClusterError``."""
+class Call(Protocol):
+    def __call__(self, command: Command[Result], /, node: str | None = None) -> Result:
+        """Run ``command`` on the given node, or on any node. Raises ``ClusterError``."""
 
 
 class ControlCalls:
@@ -21,6 +20,12 @@ class ControlCalls:
         self._call = call
 
 
-def queue_params(queue: SourceKey) -> dict[str, Any]:
-    """Return the control API parameters that identify a queue."""
-    return dict(zip(("vhost", "name", "kind"), queue, strict=False))
+class QueueParams(TypedDict):
+    vhost: str
+    name: str
+    kind: StoreKind
+
+
+def queue_params(queue: SourceKey) -> QueueParams:
+    """Return the parameters of a ``QueueCommand`` that identify a queue."""
+    return {"vhost": queue[0], "name": queue[1], "kind": "delayed" if queue[2:] == (DELAYED,) else "queue"}

@@ -56,9 +56,9 @@ from brokers.adapters.types import (
     Queue,
 )
 from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
+from brokers.engine.control import api
 from brokers.engine.control.client import (
     CONNECT_TIMEOUT_S,
-    IDEMPOTENT_METHODS,
     cached_client,
     client_tls,
     connection_settings,
@@ -86,8 +86,6 @@ from brokers.supervisor.attach import is_attached
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
 
-TRANSFER_TIMEOUT_S: Final = 10.0
-"""After this time, the outcome of a leadership transfer is unknown."""
 _INITIAL_RETRY_DELAY_S: Final = 0.25
 _MAX_RETRY_DELAY_S: Final = 5.0
 
@@ -137,22 +135,20 @@ class EmbeddedCluster(Cluster):
         return tuple(address if "://" in address else f"amqp://{address}" for address in addresses)
 
     def snapshot(self) -> ClusterUpdate:
-        return parse_change(self._call("snapshot", {}), ClockSkews(), full=True)
+        return parse_change(self._call(api.GetSnapshot()), ClockSkews(), full=True)
 
     def queue(self, vhost: str, name: str) -> Queue:
-        return Queue.from_row(self._call("queue", {"vhost": vhost, "name": name}))
+        return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name)))
 
     def recount(self, queue: Queue) -> Queue:
         current = super().recount(queue)
         if current.leader is None or current.messages is None:
             return current
         # Other nodes have only the leader's last report.
-        params = {"vhost": queue.vhost, "name": queue.name}
-        return Queue.from_row(self._call("queue", params, node=current.leader))
+        return Queue.from_row(self._call(api.GetQueue(vhost=queue.vhost, name=queue.name), current.leader))
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> LeadershipTransfer:
-        params = {"vhost": vhost, "name": name, "target": target}
-        result = self._call("transfer_leadership", params, timeout=TRANSFER_TIMEOUT_S)
+        result = self._call(api.TransferLeadership(target, vhost=vhost, name=name))
         return LeadershipTransfer(result["from"], result["to"], result["unavailable_ms"], result["term"])
 
     async def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
@@ -241,18 +237,13 @@ class EmbeddedCluster(Cluster):
     def signal(self, node: Node, fault: Fault) -> None:
         signal_node(self._home, node.name, node.pid, fault)
 
-    def _call(
-        self, method: str, params: dict[str, Any], timeout: float = 5.0, node: str | None = None
-    ) -> Any:
+    def _call(self, command: api.Command[api.Result], node: str | None = None) -> api.Result:
         try:
-            client = cached_client(self._config())
-            return client.call(
-                method, console_host.with_token(self._home, method, params), timeout=timeout, node=node
-            )
+            return cached_client(self._config()).send(console_host.with_token(self._home, command), node=node)
         except ConfigError as error:
             raise ClusterUnavailable(str(error)) from error
         except ControlError as error:
-            is_retryable_timeout = error.code == TIMEOUT and method in IDEMPOTENT_METHODS
+            is_retryable_timeout = error.code == TIMEOUT and api.is_retryable(command.method)
             error_class = (
                 ClusterUnavailable if is_retryable_timeout else _ERRORS.get(error.code, ClusterError)
             )
@@ -304,7 +295,7 @@ class ClockSkews:
 def parse_change(data: Mapping[str, Any], skews: ClockSkews, *, full: bool) -> ClusterUpdate:
     """Convert a node's full or incremental report of the nodes and queues to a ``ClusterUpdate``.
 
-    ``brokers.engine.control`` describes the format (``snapshot`` and ``watch``).
+    docs/control-api.md describes the format (``snapshot`` and ``watch``).
     """
     if "disconnected" in data:
         return ClusterUpdate(lost=str(data["disconnected"]))
@@ -328,4 +319,4 @@ def _parse_node(row: Row, skews: ClockSkews) -> Node:
     For a node that is down, the values that only the node itself knows are null.
     """
     reported = {name: value for name, value in row.items() if value is not None}
-    return parse_row(Node, reported, clock_skew=skews.skew_of(row))
+    return parse_row(Node, {**reported, "clock_skew": skews.skew_of(row)})

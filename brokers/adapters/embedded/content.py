@@ -21,6 +21,7 @@ from brokers.adapters.interfaces.content import (
     SourceKey,
 )
 from brokers.adapters.queue_behavior import as_model
+from brokers.engine.control import api
 from brokers.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.metadata import passwords
@@ -35,13 +36,6 @@ LEADER_TIMEOUT_S: Final = 5.0
 LEADER_POLL_INTERVAL_S: Final = 0.05
 MAX_RANGES_PER_READ: Final = 4_096
 IMPORT_BATCH_SIZE: Final = 500
-CALL_TIMEOUT_S: Final = 60.0
-"""The timeout for calls in which a node commits or collects data."""
-READ_TIMEOUT_S: Final = 10.0
-"""The timeout for reading from one replica, after which a backup tries another.
-
-It must be shorter than the database lease of the Celery worker that runs the backup.
-"""
 
 
 class EmbeddedContent(ControlCalls, Content):
@@ -53,7 +47,7 @@ class EmbeddedContent(ControlCalls, Content):
         """The last known leader of each queue."""
 
     def definitions(self) -> tuple[str, Definitions]:
-        response = self._call("definitions", {}, timeout=CALL_TIMEOUT_S)
+        response = self._call(api.ExportDefinitions())
         return response["cluster"], response["definitions"]
 
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
@@ -79,56 +73,42 @@ class EmbeddedContent(ControlCalls, Content):
             rows = definitions.get(section, ())
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):
                 part = {section: rows[first : first + IMPORT_BATCH_SIZE]}
-                response = self._call("import_definitions", {"definitions": part}, timeout=CALL_TIMEOUT_S)
+                response = self._call(api.ImportDefinitions(part))
                 for _section, index, reason in response["rejected"]:
                     rejected.append(Omission(Item(section, rows[first + index]), reason))
         return rejected
 
     def delayed_exchanges(self) -> list[DelayedExchange]:
-        return [DelayedExchange(**row) for row in self._call("backup_delayed", {})["delayed"]]
+        return [DelayedExchange(**row) for row in self._call(api.BackupDelayed())["delayed"]]
 
     def open(self, node: str, queues: Sequence[SourceKey]) -> list[OpenedQueue]:
-        response = self._call("backup_open", {"queues": list(queues)}, timeout=READ_TIMEOUT_S, node=node)
+        response = self._call(api.BackupOpen(queues), node)
         return [
             OpenedQueue(q["group"], list(zip(q["runs"][0::2], q["runs"][1::2], strict=True)), q["next"])
             for q in response["queues"]
         ]
 
     def end_positions(self, node: str, queues: Sequence[SourceKey]) -> dict[SourceKey, tuple[int, int]]:
-        response = self._call("backup_end", {"queues": list(queues)}, node=node)
+        response = self._call(api.BackupEnd(queues), node)
         return {key: (q["group"], q["end"]) for key, q in zip(queues, response["queues"], strict=True)}
 
     def hold(self, node: str, positions: Mapping[SourceKey, int]) -> None:
-        keys = list(positions)
-        params = {"queues": keys, "positions": [positions[key] for key in keys]}
-        self._call("backup_hold", params, node=node)
+        self._call(api.BackupHold(list(positions), list(positions.values())), node)
 
     def read(self, node: str, queue: SourceKey, group: int, runs: PositionRanges, skip: int) -> Chunk:
         requested = runs[:MAX_RANGES_PER_READ]
-        params = {
-            **queue_params(queue),
-            "group": group,
-            "runs": [position for run in requested for position in run],
-            "skip": skip,
-            "max_bytes": MAX_READ_BYTES,
-        }
-        response = self._call("backup_read", params, timeout=READ_TIMEOUT_S, node=node)
+        flat = [position for run in requested for position in run]
+        response = self._call(api.BackupRead(group, flat, skip, MAX_READ_BYTES, **queue_params(queue)), node)
         done = response["done"] and len(requested) == len(runs)
         return Chunk(response["data"], done, response["at"], response["skip"], response["gone"])
 
     def write(self, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None) -> tuple[int, int]:
-        params = {
-            **queue_params(queue),
-            "origin": place.origin,
-            "serial": place.serial,
-            "mark": mark,
-            "data": data,
-        }
+        command = api.BackupWrite(place.origin, place.serial, data, mark, **queue_params(queue))
         deadline = time.monotonic() + LEADER_TIMEOUT_S
         while True:
             try:
                 node = self._leaders.get(queue) or self._find_leader(queue)
-                response = self._call("backup_write", params, timeout=CALL_TIMEOUT_S, node=node)
+                response = self._call(command, node)
             except TemporarilyUnavailable:
                 self._leaders.pop(queue, None)  # The next attempt looks up the leader again.
                 if time.monotonic() > deadline:
@@ -146,7 +126,7 @@ class EmbeddedContent(ControlCalls, Content):
             rows = [row for row in self.delayed_exchanges() if row.key == queue]
             leader = rows[0].leader if rows else None
         else:
-            leader = self._call("queue", queue_params(queue))["leader"]
+            leader = self._call(api.GetQueue(**queue_params(queue)))["leader"]
         if leader is None:
             raise TemporarilyUnavailable(f"queue {queue[1]!r} in vhost {queue[0]!r} has no leader")
         return str(leader)

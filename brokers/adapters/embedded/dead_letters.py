@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, TypeVar
 
 from django.utils.translation import override
 
@@ -13,8 +13,6 @@ from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.interfaces.dead_letters import (
     WHOLE_MESSAGE_BYTES,
     BatchResult,
-    Bucket,
-    DeadLetterGroup,
     DeadLetterQueue,
     DeadLetters,
     DeadLetterSummary,
@@ -24,54 +22,35 @@ from brokers.adapters.interfaces.dead_letters import (
     SelectionSize,
 )
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.rows import parse_row
+from brokers.engine.control import api
 from brokers.engine.control.text_codes import with_code
 
-CALL_TIMEOUT_S: Final = 10.0
-"""The timeout for slow calls, such as grouping a long dead-letter queue or redriving a batch of messages."""
+SelectionCommand = TypeVar("SelectionCommand", bound=api.Selection[Any])
 
 
 class EmbeddedDeadLetters(ControlCalls, DeadLetters):
     """Reads, redrives and discards dead letters through the control API."""
 
     def queues(self) -> tuple[DeadLetterQueue, ...]:
-        rows = self._call("dead_letter_queues", {}, CALL_TIMEOUT_S)["queues"]
-        return tuple(parse_row(DeadLetterQueue, row) for row in rows)
+        return tuple(self._call(api.ListDeadLetterQueues())["queues"])
 
     def groups(self, queue: QueueKey) -> DeadLetterSummary:
-        response = self._call("dead_letter_groups", queue_params(queue), CALL_TIMEOUT_S)
-        return DeadLetterSummary(
-            tuple(parse_row(DeadLetterGroup, row) for row in response["groups"]),
-            response["group_count"],
-            response["counted"],
-            response["messages"],
-            response["end"],
-            tuple(parse_row(Bucket, row) for row in response["over_time"]),
-        )
+        return self._call(api.GroupDeadLetters(**queue_params(queue)))
 
     def page(
         self, queue: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
     ) -> MessagePage:
-        params = {
-            **queue_params(queue),
-            **selection_params(selector, first),
-            "count": count,
-            "max_bytes": max_bytes,
-            "wire_headers": max_bytes >= WHOLE_MESSAGE_BYTES,
-        }
-        response = self._call("browse", params, CALL_TIMEOUT_S)
-        return parse_message_page(response)
+        command = api.Browse(
+            count, max_bytes, wire_headers=max_bytes >= WHOLE_MESSAGE_BYTES, **queue_params(queue)
+        )
+        return message_page(self._call(select(command, selector, first)))
 
     def count(self, queue: QueueKey, selector: MessageSelector) -> SelectionSize:
         count = size = 0
         gaps: Counter[str] = Counter()
         position: int | None = 0
         while position is not None:
-            response = self._call(
-                "browse_count",
-                {**queue_params(queue), **selection_params(selector, position)},
-                CALL_TIMEOUT_S,
-            )
+            response = self._call(select(api.BrowseCount(**queue_params(queue)), selector, position))
             count += response["count"]
             size += response["bytes"]
             gaps.update(response["search_gaps"])
@@ -81,8 +60,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
     def end_of_oldest(self, queue: QueueKey, selector: MessageSelector, count: int) -> int:
         position = 0
         while count > 0:
-            params = {**queue_params(queue), **selection_params(selector, position), "count": count}
-            response = self._call("browse_count", params, CALL_TIMEOUT_S)
+            response = self._call(select(api.BrowseCount(count, **queue_params(queue)), selector, position))
             if response["next"] is None:
                 return selector.until
             count -= response["count"]
@@ -102,52 +80,44 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
         is_possible_duplicate: bool = False,
         edit: Mapping[str, Any] | None = None,
     ) -> BatchResult:
-        params = {
+        command = api.Redrive(
+            run,
+            count,
+            watch,
+            exchange=target.exchange,
+            routing_key=target.key,
+            to_queue=target.queue,
+            allowed_origins=target.allowed_origins,
+            may_be_duplicate=is_possible_duplicate,
+            edit=edit,
             **queue_params(queue),
-            **selection_params(selector, first),
-            "run": run,
-            "count": count,
-            "to_queue": target.queue,
-            "exchange": target.exchange,
-            "routing_key": target.key,
-            "allowed_origins": None if target.allowed_origins is None else sorted(target.allowed_origins),
-            "watch": watch,
-            "may_be_duplicate": is_possible_duplicate,
-            "edit": edit,
-        }
-        return _parse_batch_result(self._call("redrive", params, CALL_TIMEOUT_S))
+        )
+        return _batch_result(self._call(select(command, selector, first)))
 
     def count_returned(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
-        params = {**queue_params(queue), "run": run, "from": watched, "since": round(since * 1000)}
-        response = self._call("count_returned", params, CALL_TIMEOUT_S)
+        response = self._call(api.CountReturned(run, watched, round(since * 1000), **queue_params(queue)))
         return response["returned"], response["watched"]
 
     def discard(
         self, queue: QueueKey, run: str, selector: MessageSelector, first: int, count: int
     ) -> BatchResult:
-        params = {**queue_params(queue), **selection_params(selector, first), "run": run, "count": count}
-        return _parse_batch_result(self._call("discard", params, CALL_TIMEOUT_S))
+        return _batch_result(
+            self._call(select(api.Discard(run, count, **queue_params(queue)), selector, first))
+        )
 
 
-def parse_message_page(response: Mapping[str, Any]) -> MessagePage:
-    """Convert a node's response to a ``browse`` request into a page of messages."""
-    return MessagePage(response["messages"], response["next"], response["end"], response["search_gaps"])
+def message_page(page: api.Browsed) -> MessagePage:
+    return MessagePage(page["messages"], page["next"], page["end"], page["search_gaps"])
 
 
-def selection_params(selector: MessageSelector, first: int) -> dict[str, Any]:
-    """Return the control API parameters that select messages."""
-    params: dict[str, Any] = {
-        "from": first,
-        "until": selector.until,
-        "groups": list(selector.groups),
-        "search": selector.search,
-    }
-    if selector.positions is not None:
-        params["positions"] = list(selector.positions)
-    return params
+def select(command: SelectionCommand, selector: MessageSelector, first: int) -> SelectionCommand:
+    """Limit ``command`` to the selected messages from the position ``first`` on, and return it."""
+    command.first, command.until, command.positions = first, selector.until, selector.positions
+    command.groups, command.search = selector.groups, selector.search
+    return command
 
 
-def _parse_batch_result(row: Mapping[str, Any]) -> BatchResult:
+def _batch_result(row: api.Batch) -> BatchResult:
     codes = row["kept_codes"]
     with override("en"):  # Count each reason under one key, regardless of the active language.
         skipped = {

@@ -7,14 +7,13 @@ import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from brokers.engine.config import ClusterConfig, ConfigError
+from brokers.engine.control import api
 from brokers.engine.control.client import cached_client
 from brokers.engine.control.protocol import ACCESS_REFUSED, ControlError
 
-LOGIN_TIMEOUT_S: Final = 15.0
-"""Includes the delay that a node imposes after failed logins."""
 LOOKUP_TIMEOUT_S: Final = 1.0
 """Short, because a page waits for the answer."""
 GUEST_CHECK_INTERVAL_S: Final = 2.0
@@ -37,29 +36,28 @@ class BrokerLogin:
 
 def authenticate(home: Path, name: str, password: str, address: str) -> BrokerLogin | None:
     """Log in for the client at ``address``, or return None if a node refuses. Raises ``BrokerUnavailable``."""
-    params = {"user": name, "password": password, "host": address, "port": 0}
-    return _parse(_call(home, "authenticate", params, LOGIN_TIMEOUT_S))
+    return _parse(_call(home, api.Authenticate(name, password, address, port=0)))
 
 
 def look_up(home: Path, name: str) -> BrokerLogin | None:
     """Return the user ``name``, or None if it does not exist. Raises ``BrokerUnavailable``."""
-    return _parse(_call(home, "describe_login", {"user": name}, LOOKUP_TIMEOUT_S))
+    return _parse(_call(home, api.DescribeLogin(name), LOOKUP_TIMEOUT_S))
 
 
-def _parse(login: dict[str, Any] | None) -> BrokerLogin | None:
+def _parse(login: api.Login | None) -> BrokerLogin | None:
     if login is None:
         return None
     return BrokerLogin(tuple(login["tags"]), login["fingerprint"])
 
 
-def _call(home: Path, method: str, params: dict[str, Any], timeout_s: float) -> Any:
+def _call(home: Path, command: api.Command[api.Result], timeout_s: float | None = None) -> api.Result | None:
     try:
         client = cached_client(ClusterConfig.load(home))
-        return client.call(method, params, timeout=timeout_s, skip_unavailable=True)
+        return client.send(command, timeout=timeout_s, skip_unavailable=True)
     except ConfigError as error:
         raise BrokerUnavailable(str(error)) from error
     except ControlError as error:
-        if error.code == ACCESS_REFUSED and method == "authenticate":
+        if error.code == ACCESS_REFUSED and isinstance(command, api.Authenticate):
             return None
         raise BrokerUnavailable(error.text) from error
 
@@ -76,7 +74,7 @@ class RemoteGuestCheck:
         """Return the latest answer of a node. Only one caller at a time waits for a new one."""
         if time.monotonic() >= self._next_check and self._lock.acquire(blocking=False):
             try:
-                self._is_allowed = bool(_call(home, "allows_remote_guest", {}, LOOKUP_TIMEOUT_S))
+                self._is_allowed = bool(_call(home, api.AllowsRemoteGuest(), LOOKUP_TIMEOUT_S))
                 self._next_check = time.monotonic() + GUEST_CHECK_INTERVAL_S
             except BrokerUnavailable as error:
                 _log.debug("cannot check whether guest can log in remotely: %s", error)

@@ -9,8 +9,9 @@ from typing import Any, Final, cast
 
 from brokers.adapters.compat.administration import Item
 from brokers.adapters.compat.rows import Row
-from brokers.adapters.embedded.calls import COMMIT_TIMEOUT_S, Call
+from brokers.adapters.embedded.calls import Call
 from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.engine.control import api
 from brokers.engine.control.client import ControlClient
 from brokers.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.http_api.errors import ApiError
@@ -61,10 +62,10 @@ class _ConsoleGateway(Gateway):
         super().__init__(_no_client, node="")
         self._call = call
 
-    def call(self, method: str, /, **params: object) -> Any:
+    def call(self, command: api.Command[api.Result]) -> api.Result:
         # The console authorizes and audits its own operations, so the node must not treat them as a user's.
-        is_change = params.pop("actor", None) is not None
-        return self._call(method, params, COMMIT_TIMEOUT_S) if is_change else self._call(method, params)
+        command.actor = None
+        return self._call(command)
 
 
 def _no_client() -> ControlClient:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterator, Mapping
-from typing import Final
 
 from brokers.adapters.embedded.calls import ControlCalls, queue_params
-from brokers.adapters.embedded.dead_letters import parse_message_page, selection_params
+from brokers.adapters.embedded.dead_letters import message_page, select
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.dead_letters import BatchResult, MessageSelector
 from brokers.adapters.interfaces.messages import (
@@ -18,9 +17,7 @@ from brokers.adapters.interfaces.messages import (
     PublishResult,
 )
 from brokers.adapters.types import QueueKey
-
-CALL_TIMEOUT_S: Final = 20.0
-"""The timeout for browsing and publishing. It exceeds the 15 seconds that a node waits for a Raft commit."""
+from brokers.engine.control import api
 
 
 class EmbeddedMessages(ControlCalls, Messages):
@@ -35,50 +32,32 @@ class EmbeddedMessages(ControlCalls, Messages):
         max_bytes: int = DEFAULT_PREVIEW_BYTES,
         ready_only: bool = False,
     ) -> MessagePage:
-        params = {
-            **queue_params(queue),
-            "from": first,
-            "count": count,
-            "max_bytes": max_bytes,
-            "ready_only": ready_only,
-        }
-        response = self._call("browse", params, timeout=CALL_TIMEOUT_S)
-        return parse_message_page(response)
+        return message_page(
+            self._call(api.Browse(count, max_bytes, ready_only, first=first, **queue_params(queue)))
+        )
 
     def body(self, queue: SourceKey, position: int) -> Iterator[bytes]:
-        params = {**queue_params(queue), "position": position}
         offset, size = 0, 1
         while offset < size:
-            response = self._call("body", {**params, "from": offset}, timeout=CALL_TIMEOUT_S)
+            response = self._call(api.ReadBody(position, offset, **queue_params(queue)))
             chunk, size = base64.b64decode(response["data"]), response["bytes"]
             yield chunk
             offset += len(chunk)
 
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
-        return DelayedSummary(**self._call("waiting", queue_params(exchange)))
+        return DelayedSummary(**self._call(api.CountWaiting(vhost=exchange[0], name=exchange[1])))
 
     def peek_delayed(
         self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int
     ) -> MessagePage:
-        params = {
-            **queue_params((*exchange, DELAYED)),
-            **selection_params(selector, first),
-            "count": count,
-            "max_bytes": max_bytes,
-        }
-        response = self._call("browse", params, timeout=CALL_TIMEOUT_S)
-        return parse_message_page(response)
+        command = api.Browse(count, max_bytes, **queue_params((*exchange, DELAYED)))
+        return message_page(self._call(select(command, selector, first)))
 
     def release_delayed(
         self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, *, discard: bool
     ) -> BatchResult:
-        params = {
-            **queue_params(exchange),
-            **selection_params(selector, first),
-            "count": count,
-            "discard": discard,
-        }
-        response = self._call("release_delayed", params, timeout=CALL_TIMEOUT_S)
+        command = api.ReleaseDelayed(vhost=exchange[0], name=exchange[1], count=count, discard=discard)
+        response = self._call(select(command, selector, first))
         return BatchResult(response["next"], response["done"], {"in flight": response["left"]})
 
     def publish(
@@ -89,12 +68,6 @@ class EmbeddedMessages(ControlCalls, Messages):
         body: bytes,
         properties: Mapping[str, object] | None = None,
     ) -> PublishResult:
-        params = {
-            "vhost": vhost,
-            "exchange": exchange,
-            "routing_key": routing_key,
-            "payload": base64.b64encode(body).decode("ascii"),
-            "payload_encoding": "base64",
-            "properties": dict(properties or {}),
-        }
-        return PublishResult(tuple(self._call("publish", params, timeout=CALL_TIMEOUT_S)["queues"]))
+        payload = base64.b64encode(body).decode("ascii")
+        command = api.Publish(payload, "base64", exchange, routing_key, dict(properties or {}), vhost=vhost)
+        return PublishResult(tuple(self._call(command)["queues"]))

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import asdict
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from brokers.adapters.embedded.calls import COMMIT_TIMEOUT_S, Call, ControlCalls, queue_params
+from brokers.adapters.embedded.calls import Call, ControlCalls, queue_params
 from brokers.adapters.embedded.processes import find_node_process, signal_node
 from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.interfaces.content import SourceKey
@@ -16,7 +14,6 @@ from brokers.adapters.interfaces.nodes import (
     DrainStatus,
     LeaderMove,
     LogQuery,
-    LostRecord,
     NodeLog,
     Nodes,
     NodeUsage,
@@ -26,7 +23,7 @@ from brokers.adapters.interfaces.nodes import (
 )
 from brokers.adapters.types import QueueKey
 from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.control.rows import parse_row
+from brokers.engine.control import api
 from brokers.engine.log_files import log_dir, read_node_log
 from brokers.engine.peer_list import configured_peers
 from brokers.supervisor.attach import is_attached
@@ -35,8 +32,6 @@ from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
 
 SERVING_STATES: Final = ("running", "draining")
-SALVAGE_TIMEOUT_S: Final = 3600.0
-"""A salvage copies every message of the queue."""
 NO_LOCAL_NODES: Final = gettext_noop(
     "This console runs on a machine without nodes. To add a node, start another container or machine."
 )
@@ -53,7 +48,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
         return configured_peers() is not None
 
     def usage(self, node: str) -> NodeUsage:
-        return parse_row(NodeUsage, self._call("node_usage", {"node": node}, timeout=COMMIT_TIMEOUT_S))
+        return self._call(api.GetNodeUsage(node))
 
     def log(self, node: str, query: LogQuery) -> NodeLog:
         try:
@@ -65,35 +60,31 @@ class EmbeddedNodes(ControlCalls, Nodes):
             raise ClusterUnavailable(
                 _("cannot read the log of %(node)s: %(reason)s") % {"node": node, "reason": error}
             ) from error
-        return NodeLog.parse(self._call("node_log", {"node": node, **asdict(query)}))
+        return self._call(api.ReadNodeLog(node, query.level, query.search, query.before, query.count))
 
     def drain(self, node: str, *, close_clients: bool = False) -> DrainStatus:
-        params = {"node": node, "close_clients": close_clients}
-        return parse_row(DrainStatus, self._call("drain", params, timeout=COMMIT_TIMEOUT_S))
+        return self._call(api.Drain(node, close_clients))
 
     def undrain(self, node: str) -> DrainStatus:
-        return parse_row(DrainStatus, self._call("undrain", {"node": node}, timeout=COMMIT_TIMEOUT_S))
+        return self._call(api.Undrain(node))
 
     def drain_status(self, node: str) -> DrainStatus:
-        return parse_row(DrainStatus, self._call("drain_status", {"node": node}))
+        return self._call(api.GetDrainStatus(node))
 
     def balance(self) -> Balance:
-        response = self._call("balance", {})
-        return parse_row(Balance, response, moves=_parse_moves(response["moves"]))
+        return self._call(api.GetBalance())
 
     def rebalance(self, max_moves: int = 50) -> tuple[LeaderMove, ...]:
-        return _parse_moves(
-            self._call("rebalance", {"max_moves": max_moves}, timeout=COMMIT_TIMEOUT_S)["moves"]
-        )
+        return self._call(api.Rebalance(max_moves))["moves"]
 
     def set_automatic_balance(self, enabled: bool) -> None:
-        self._call("set_automatic_balance", {"on": enabled}, timeout=COMMIT_TIMEOUT_S)
+        self._call(api.SetAutomaticBalance(enabled))
 
     def add_replica(self, queue: QueueKey, node: str) -> None:
-        self._call("add_replica", _replica_params(queue, node), timeout=COMMIT_TIMEOUT_S)
+        self._call(api.AddReplica(node, **queue_params(queue)))
 
     def remove_replica(self, queue: QueueKey, node: str) -> None:
-        self._call("remove_replica", _replica_params(queue, node), timeout=COMMIT_TIMEOUT_S)
+        self._call(api.RemoveReplica(node, **queue_params(queue)))
 
     def add_node(self) -> str:
         if is_attached(self._home):
@@ -109,7 +100,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
     def invite(self) -> str:
         # Only the issuing node knows an invitation, so the new node is directed to the node called here.
         local_node = next((node.name for node in ClusterConfig.load(self._home).local_nodes), None)
-        return str(self._call("invite", {}, node=local_node)["invitation"])
+        return self._call(api.Invite(), local_node)["invitation"]
 
     def remove_node(self, node: str) -> None:
         if any(local.name == node for local in ClusterConfig.load(self._home).local_nodes):
@@ -118,7 +109,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
                     "the node was not removed, because its process would keep running after it left the cluster"
                 )
             )
-        rows = self._call("snapshot", {})["nodes"]
+        rows = self._call(api.GetSnapshot(queues=False))["nodes"]
         other_node = next(
             (r["name"] for r in rows if r["name"] != node and r["state"] in SERVING_STATES), None
         )
@@ -128,7 +119,7 @@ class EmbeddedNodes(ControlCalls, Nodes):
             )
         is_member = any(row["name"] == node for row in rows)
         if is_member:
-            self._call("remove_node", {"node": node}, timeout=COMMIT_TIMEOUT_S, node=other_node)
+            self._call(api.RemoveNode(node), other_node)
         if is_attached(self._home):  # The nodes update their own configuration, and this home follows them.
             if not is_member:
                 raise NotFound(_("%s is not a member of the cluster") % node)
@@ -154,16 +145,16 @@ class EmbeddedNodes(ControlCalls, Nodes):
     def _reload_members(self) -> None:
         """Make all running nodes reload the member list. Stopped nodes read it at startup."""
         members = {node.name for node in ClusterConfig.load(self._home).nodes}
-        for row in self._call("snapshot", {})["nodes"]:
+        for row in self._call(api.GetSnapshot(queues=False))["nodes"]:
             if row["pid"] is not None and row["name"] in members:
-                self._call("reload_members", {}, node=row["name"])
+                self._call(api.ReloadMembers(), row["name"])
 
     def restart(self, node: str) -> None:
-        self._call("drain_status", {"node": node})  # Raises NotFound for an unknown node.
+        self.drain_status(node)  # Raises NotFound for an unknown node.
         self._check_supervised(
             _("node %s would not be restarted after it stops, so it was left running") % node
         )
-        self._call("shutdown", {}, timeout=COMMIT_TIMEOUT_S, node=node)
+        self._call(api.Shutdown(), node)
 
     def process(self, node: str) -> Process | None:
         return find_node_process(self._home, node, is_supervised=HomeLock.holder(self._home) is not None)
@@ -175,32 +166,17 @@ class EmbeddedNodes(ControlCalls, Nodes):
         signal_node(self._home, process.node, process.pid, "kill")
 
     def start_disk_scan(self, node: str) -> None:
-        self._call("start_disk_scan", {}, node=node)
+        self._call(api.StartDiskScan(), node)
 
     def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
-        wanted = {"kind": "queue", **queue_params(queue)}
         reports = [
-            parse_row(QueueDamage, row, records=_parse_records(row))
-            for node in self._call("snapshot", {"queues": False})["nodes"]
+            report
+            for node in self._call(api.GetSnapshot(queues=False))["nodes"]
             if node.get("data_loss") and node["state"] != "down"
-            for row in self._call("damage_report", {}, timeout=COMMIT_TIMEOUT_S, node=node["name"])["queues"]
-            if row["is_fenced"] and wanted.items() <= row.items()
+            for report in self._call(api.GetDamageReport(), node["name"])["queues"]
+            if report.is_fenced and (report.vhost, report.name, report.kind) == (*queue, "queue")[:3]
         ]
         return min(reports, key=lambda report: (not report.is_exact, report.lost_messages), default=None)
 
     def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> SalvageResult:
-        params = {**queue_params(queue), "dry_run": dry_run, "force": force}
-        row = self._call("salvage_queue", params, timeout=SALVAGE_TIMEOUT_S)
-        return parse_row(SalvageResult, row, records=_parse_records(row))
-
-
-def _parse_records(row: Mapping[str, Any]) -> tuple[LostRecord, ...]:
-    return tuple(parse_row(LostRecord, record) for record in row["records"])
-
-
-def _replica_params(queue: QueueKey, node: str) -> dict[str, Any]:
-    return {**queue_params(queue), "node": node}
-
-
-def _parse_moves(rows: Iterable[Mapping[str, Any]]) -> tuple[LeaderMove, ...]:
-    return tuple(parse_row(LeaderMove, row) for row in rows)
+        return self._call(api.SalvageQueue(dry_run, force, **queue_params(queue)))

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any, TypeVar
 
 from brokers.adapters.embedded.calls import ControlCalls, queue_params
 from brokers.adapters.interfaces.retained import (
@@ -22,10 +21,9 @@ from brokers.adapters.interfaces.retained import (
 )
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.rows import parse_row
+from brokers.engine.control import api
 
-CALL_TIMEOUT_S: Final = 15.0
-"""The timeout for history and replay calls. Nodes split long counts into calls of less than two seconds."""
+ReplayCommand = TypeVar("ReplayCommand", bound=api.ReplayRequest[Any])
 
 
 class EmbeddedRetained(ControlCalls, Retained):
@@ -41,69 +39,47 @@ class EmbeddedRetained(ControlCalls, Retained):
         before: int | None = None,
         outcome: OutcomeFilter | None = None,
     ) -> History:
-        params = {**queue_params(queue), "first": first, "at": _to_milliseconds(at), "count": count}
+        command = api.ReadHistory(first, _to_milliseconds(at), before, count, **queue_params(queue))
         if outcome:
-            params |= asdict(outcome)
-            if before is not None:
-                params["before"] = before
-        response = self._call("history", params, timeout=CALL_TIMEOUT_S)
-        return History(
-            **{name: response[name] for name in ("oldest", "end", "first", "next", "messages", "complete")},
-            search_gaps=response["search_gaps"],
-        )
+            command.outcome, command.consumer, command.search = (
+                outcome.outcome,
+                outcome.consumer,
+                outcome.search,
+            )
+        return History(**self._call(command))
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
-        params = {**queue_params(queue), "position": position, "max_bytes": max_bytes}
-        message: Message = self._call("message", params, timeout=CALL_TIMEOUT_S)
-        return message
+        return self._call(api.ReadMessage(position, max_bytes, **queue_params(queue)))
 
     def timeline(self, queue: QueueKey) -> Sequence[TimelineBucket]:
-        return [
-            parse_row(TimelineBucket, row)
-            for row in self._call("timeline", queue_params(queue), timeout=CALL_TIMEOUT_S)["buckets"]
-        ]
+        return self._call(api.GetTimeline(**queue_params(queue)))["buckets"]
 
     def find(
         self, queue: QueueKey, selection: Selection, target: ReplayTarget | None, preview: int
     ) -> SelectionResult:
-        params = {
-            **queue_params(queue),
-            "first": selection.first,
-            "end": selection.end,
-            "since": _to_milliseconds(selection.since),
-            "until": _to_milliseconds(selection.until),
-            **_filter_params(selection),
-            **_target_params(target),
-        }
+        since, until = _to_milliseconds(selection.since), _to_milliseconds(selection.until)
+        command = api.PlanReplay(selection.first, selection.end, since, until, **queue_params(queue))
         summary, deadline = MessageSummary(), time.monotonic() + INSPECTION_TIMEOUT_S
-        response = self._call(
-            "replay_plan", {**params, "preview": preview, "inspect": True}, timeout=CALL_TIMEOUT_S
-        )
-        _add_summary(summary, response)
-        first, count, size, messages = (
-            response["first"],
-            response["count"],
-            response["bytes"],
-            response["messages"],
-        )
-        gaps = Counter(response["search_gaps"])
-        # The first response fixes the range, so messages published later are not counted.
-        params |= {"first": first, "end": response["end"], "since": None, "until": None}
-        while response["counted_to"] < params["end"]:
-            remaining_params = {**params, "from": response["counted_to"], "preview": preview - len(messages)}
-            response = self._call(
-                "replay_plan",
-                {**remaining_params, "inspect": time.monotonic() < deadline},
-                timeout=CALL_TIMEOUT_S,
-            )
-            _add_summary(summary, response)
-            count += response["count"]
-            size += response["bytes"]
-            messages += response["messages"]
-            gaps.update(response["search_gaps"])
-        return SelectionResult(
-            first, params["end"], response["oldest"], count, size, messages, dict(gaps), summary=summary
-        )
+        count = size = 0
+        messages: list[Message] = []
+        gaps: Counter[str] = Counter()
+        command.inspect = True
+        while True:
+            command.preview = preview - len(messages)
+            plan = self._call(_configure(command, selection, target))
+            _add_summary(summary, plan["summary"])
+            count += plan["count"]
+            size += plan["bytes"]
+            messages += plan["messages"]
+            gaps.update(plan["search_gaps"])
+            if not command.resume_at:  # The first result fixes the range, so later messages are not counted.
+                first, end = plan["first"], plan["end"]
+                command.first, command.end, command.since, command.until = first, end, None, None
+            if plan["counted_to"] >= end:
+                return SelectionResult(
+                    first, end, plan["oldest"], count, size, messages, dict(gaps), summary=summary
+                )
+            command.resume_at, command.inspect = plan["counted_to"], time.monotonic() < deadline
 
     def replay(
         self,
@@ -114,29 +90,18 @@ class EmbeddedRetained(ControlCalls, Retained):
         target: ReplayTarget,
         rate: int,
     ) -> Replay:
-        params = {
-            **queue_params(queue),
-            "id": job,
-            "first": position_range[0],
-            "end": position_range[1],
-            **_filter_params(selection),
-            **_target_params(target),
-            "rate": rate,
-        }
-        return parse_row(Replay, self._call("replay_start", params, timeout=CALL_TIMEOUT_S))
+        command = api.StartReplay(job, *position_range, rate, **queue_params(queue))
+        return self._call(_configure(command, selection, target))
 
     def replay_status(self, job: str, node: str) -> Replay:
-        return parse_row(Replay, self._call("replay_status", {"id": job, "node": node}))
+        return self._call(api.GetReplayStatus(job, node))
 
     def replay_cancel(self, job: str, node: str) -> Replay:
-        return parse_row(
-            Replay, self._call("replay_cancel", {"id": job, "node": node}, timeout=CALL_TIMEOUT_S)
-        )
+        return self._call(api.CancelReplay(job, node))
 
 
-def _add_summary(summary: MessageSummary, response: Mapping[str, Any]) -> None:
+def _add_summary(summary: MessageSummary, part: api.ReplaySummary) -> None:
     """Add a node's statistics about the messages selected for a replay to ``summary``."""
-    part = response["summary"]
     summary.inspected += part["inspected"]
     summary.counts.update(part["counts"])
     summary.sizes.update(part["sizes"])
@@ -144,19 +109,17 @@ def _add_summary(summary: MessageSummary, response: Mapping[str, Any]) -> None:
     summary.has_deduplication_header |= part["has_deduplication_header"]
 
 
-def _filter_params(selection: Selection) -> dict[str, Any]:
-    return {"match_key": selection.key, "match_headers": dict(selection.headers), "search": selection.search}
-
-
-def _target_params(target: ReplayTarget | None) -> dict[str, Any]:
-    if target is None:
-        return {}
-    return {
-        "to_vhost": target.vhost,
-        "to_queue": target.queue,
-        "to_exchange": target.exchange,
-        "to_routing_key": target.key,
-    }
+def _configure(command: ReplayCommand, selection: Selection, target: ReplayTarget | None) -> ReplayCommand:
+    """Set the filter and the target of ``command``, and return it."""
+    command.match_key, command.match_headers, command.search = (
+        selection.key,
+        dict(selection.headers),
+        selection.search,
+    )
+    if target is not None:
+        command.to_vhost, command.to_queue = target.vhost, target.queue
+        command.to_exchange, command.to_routing_key = target.exchange, target.key
+    return command
 
 
 def _to_milliseconds(seconds: float | None) -> int | None:

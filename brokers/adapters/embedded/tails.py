@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from dataclasses import asdict
-from typing import Final
 
 from brokers.adapters.embedded.calls import Call, ControlCalls
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
+from brokers.engine.control import api
 from brokers.utils.translatable import gettext as _
-
-CALL_TIMEOUT_S: Final = 6.0
-"""Longer than a node waits for its peers, and shorter than the lease of a tail."""
 
 
 class EmbeddedTail(ControlCalls, Tail):
@@ -19,10 +15,12 @@ class EmbeddedTail(ControlCalls, Tail):
 
     def __init__(self, call: Call, source: TailSource) -> None:
         super().__init__(call)
-        self._params = {"id": secrets.token_hex(8), **asdict(source)}
+        self._command = api.ReadTail(
+            secrets.token_hex(8), source.kind, source.name, source.search, vhost=source.vhost
+        )
 
     def read(self) -> TailBatch:
-        batch = TailBatch(**self._call("tail", self._params, timeout=CALL_TIMEOUT_S))
+        batch = self._call(self._command)
         text = _(
             "No sample from %s. Messages that are published through these nodes are not shown or counted."
         )
@@ -30,4 +28,4 @@ class EmbeddedTail(ControlCalls, Tail):
         return batch
 
     def close(self) -> None:
-        self._call("tail_stop", {"id": self._params["id"]}, timeout=CALL_TIMEOUT_S)
+        self._call(api.StopTail(self._command.id))

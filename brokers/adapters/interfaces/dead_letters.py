@@ -8,30 +8,13 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterQueue, Message
+from brokers.engine.control.message_rows import Bucket as Bucket
+from brokers.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
+from brokers.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary, Message
 from brokers.engine.control.republishing import REDRIVE_ID_HEADER as REDRIVE_ID_HEADER
 
 WHOLE_MESSAGE_BYTES: Final = 1 << 40
 """The ``max_bytes`` of an export: larger than any body. It also requests the field ``wire_headers``."""
-
-
-@dataclass(frozen=True, slots=True)
-class DeadLetterSummary:
-    """The most common dead-letter causes in a queue, computed from its ``counted`` oldest messages.
-
-    ``end`` is the queue offset of the next message to arrive.
-    """
-
-    groups: tuple[DeadLetterGroup, ...]
-    group_count: int
-    counted: int
-    messages: int
-    end: int
-    over_time: tuple[Bucket, ...]
-    unreadable_reason: str = ""
-    """Why the messages cannot be read or selected, or an empty string if they can."""
-    remedy_policy: Mapping[str, Any] = field(default_factory=dict)
-    """The policy keys that would make the messages readable. Empty if no policy helps."""
 
 
 END_POSITION: Final = 1 << 52

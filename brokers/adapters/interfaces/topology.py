@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.policy_matching import PolicyMatcher
@@ -15,30 +14,19 @@ from brokers.engine.control.definition_rows import (
     Arguments,
     Binding,
     DestinationKind,
+    EffectiveSettings,
     Exchange,
     Policy,
-    PolicyCandidate,
     RoutingResult,
-    Setting,
 )
 from brokers.engine.control.definition_rows import DeadLetterRoute as DeadLetterRoute
+from brokers.engine.control.definition_rows import PolicyCandidate as PolicyCandidate
 from brokers.engine.control.definition_rows import ReachedQueue as ReachedQueue
 from brokers.engine.control.definition_rows import RoutingStep as RoutingStep
+from brokers.engine.control.definition_rows import Setting as Setting
 from brokers.engine.core.metadata.topology import RESERVED_PREFIX as RESERVED_PREFIX
 from brokers.engine.core.queue.settings import Overflow as Overflow
 from brokers.engine.core.routing.delayed import DELAYED_MESSAGE as DELAYED_MESSAGE
-
-
-@dataclass(frozen=True, slots=True)
-class EffectiveSettings:
-    """A queue's effective policies and settings, with their origins."""
-
-    policy: Policy | None
-    operator_policy: Policy | None
-    candidates: tuple[PolicyCandidate, ...]
-    """The matching policies by priority, the effective one first. ``operator_candidates`` has the same order."""
-    operator_candidates: tuple[PolicyCandidate, ...]
-    settings: tuple[Setting, ...]
 
 
 class Topology(ABC):

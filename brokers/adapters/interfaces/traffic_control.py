@@ -3,40 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
-from typing import Literal
 
 from brokers.adapters.types import Queue, QueueKey
+from brokers.engine.control.gate_rows import MessageGroup as MessageGroup
+from brokers.engine.control.gate_rows import MessageGroups
 from brokers.engine.core.queue.arguments import MAX_RATE as MAX_RATE
 from brokers.engine.core.queue.arguments import MIN_RATE as MIN_RATE
-
-
-@dataclass(frozen=True, slots=True)
-class MessageGroup:
-    """A message group. The fields from ``position`` on describe its first message."""
-
-    name: str
-    messages: int
-    position: int
-    state: Literal["ready", "unacked", "delayed"]
-    age: float
-    """Seconds since the message was published."""
-    requeues: int
-
-
-@dataclass(frozen=True, slots=True)
-class MessageGroups:
-    """The most notable message groups of a queue."""
-
-    header: str | None = None
-    """The header that names a message's group, or None if the queue has no groups."""
-    examined: int = 0
-    is_complete: bool = True
-    """False if the counts cover only the first ``examined`` messages."""
-    ungrouped: int = 0
-    largest: tuple[MessageGroup, ...] = ()
-    blocked: tuple[MessageGroup, ...] = ()
-    """The groups whose messages wait behind one that is unacked or delayed, oldest first."""
 
 
 class TrafficControl(ABC):

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict, replace
 from typing import Final
 
 from brokers.ctl.errors import ExitCode, failure
 from brokers.ctl.invocation import Invocation, Row
 from brokers.ctl.output import FieldTable, Message, Table
 from brokers.ctl.registry import commands
-from brokers.engine.control import protocol
-from brokers.engine.control.paging import read_all
+from brokers.engine.control import api, protocol
+from brokers.engine.control.listing import ALL, Query, all_rows
 from brokers.engine.control.protocol import ControlError
+from brokers.engine.control.rows import Channel, Connection
 
 _CONNECTION_COLUMNS: Final = (
     "pid name node ssl channels protocol auth_mechanism vhost timeout client_properties recv_oct send_oct "
@@ -22,8 +24,8 @@ _UNREPORTED_CONNECTION_COLUMNS: Final = (
 )
 
 
-def _read(cli: Invocation, method: str, **filters: str) -> list[Row]:
-    return list(read_all(lambda query: cli.call(method, **query), **filters))
+def _read_connections(cli: Invocation, query: Query) -> list[Connection]:
+    return all_rows(lambda page: cli.call(api.ListConnections(page)), query)
 
 
 def _connection_pid(connection_id: str) -> str:
@@ -35,9 +37,9 @@ def _channel_pid(connection_id: str, number: int) -> str:
     return f"<{connection_id}.{number}>"
 
 
-def _connection_name(cli: Invocation, client: Row) -> str:
+def _connection_name(cli: Invocation, client: Connection | Channel) -> str:
     addresses = {node.name: f"{node.host}:{node.amqp}" for node in cli.config.nodes}
-    return f"{client['peer']} -> {addresses.get(client['node'], client['node'])}"
+    return f"{client.peer} -> {addresses.get(client.node, client.node)}"
 
 
 @commands.add("list_connections", "[<column> ...]")
@@ -47,27 +49,27 @@ def list_connections(cli: Invocation) -> Table:
         "user peer_host peer_port state", f"{_CONNECTION_COLUMNS} {_UNREPORTED_CONNECTION_COLUMNS}"
     )
     cli.announce("Listing connections ...")
-    return Table(columns, [_connection_row(cli, connection) for connection in _read(cli, "list_connections")])
+    return Table(columns, [_connection_row(cli, connection) for connection in _read_connections(cli, ALL)])
 
 
-def _connection_row(cli: Invocation, connection: Row) -> Row:
-    host, _, port = connection["peer"].rpartition(":")
-    properties = {key: connection[key] for key in ("product", "version", "platform")}
-    properties["connection_name"] = connection["name"]
+def _connection_row(cli: Invocation, connection: Connection) -> Row:
+    host, _, port = connection.peer.rpartition(":")
+    properties = {key: getattr(connection, key) for key in ("product", "version", "platform")}
+    properties["connection_name"] = connection.name
     return {
-        **connection,
-        "pid": _connection_pid(connection["id"]),
+        **asdict(connection),
+        "pid": _connection_pid(connection.id),
         "name": _connection_name(cli, connection),
         "peer_host": host.strip("[]"),
         "peer_port": int(port),
-        "ssl": connection["tls"],
+        "ssl": connection.tls,
         "protocol": (0, 9, 1),
-        "auth_mechanism": connection["mechanism"],
-        "timeout": connection["heartbeat"],
+        "auth_mechanism": connection.mechanism,
+        "timeout": connection.heartbeat,
         "client_properties": FieldTable({key: value for key, value in properties.items() if value}),
-        "recv_oct": connection["received_bytes"],
-        "send_oct": connection["sent_bytes"],
-        "connected_at": round(connection["connected_at"] * 1000),
+        "recv_oct": connection.received_bytes,
+        "send_oct": connection.sent_bytes,
+        "connected_at": round((connection.connected_at or 0) * 1000),
     }
 
 
@@ -84,18 +86,18 @@ def list_channels(cli: Invocation) -> Table:
         columns,
         [
             {
-                **channel,
-                "pid": _channel_pid(channel["connection"], channel["number"]),
-                "connection": _connection_pid(channel["connection"]),
-                "name": f"{_connection_name(cli, channel)} ({channel['number']})",
-                "confirm": channel["confirms"],
-                "consumer_count": channel["consumers"],
-                "messages_unacknowledged": channel["unacked"],
-                "messages_unconfirmed": channel["unconfirmed"],
-                "prefetch_count": channel["prefetch"],
-                "global_prefetch_count": channel["shared_prefetch"],
+                **asdict(channel),
+                "pid": _channel_pid(channel.connection, channel.number),
+                "connection": _connection_pid(channel.connection),
+                "name": f"{_connection_name(cli, channel)} ({channel.number})",
+                "confirm": channel.confirms,
+                "consumer_count": channel.consumers,
+                "messages_unacknowledged": channel.unacked,
+                "messages_unconfirmed": channel.unconfirmed,
+                "prefetch_count": channel.prefetch,
+                "global_prefetch_count": channel.shared_prefetch,
             }
-            for channel in _read(cli, "list_channels")
+            for channel in all_rows(lambda page: cli.call(api.ListChannels(page)))
         ],
     )
 
@@ -107,20 +109,21 @@ def list_consumers(cli: Invocation) -> Table:
         "queue_name channel_pid consumer_tag ack_required prefetch_count active arguments", "activity_status"
     )
     cli.announce(f"Listing consumers in vhost {cli.vhost} ...")
+    query = replace(ALL, vhost=cli.require_vhost().name)
     return Table(
         columns,
         [
             {
-                "queue_name": consumer["queue"],
-                "channel_pid": _channel_pid(consumer["connection"], consumer["channel"]),
-                "consumer_tag": consumer["tag"],
-                "ack_required": not consumer["no_ack"],
-                "prefetch_count": consumer["prefetch"],
-                "active": consumer["active"],
-                "activity_status": "up" if consumer["active"] else "waiting",
-                "arguments": FieldTable({"x-priority": consumer["priority"]} if consumer["priority"] else {}),
+                "queue_name": consumer.queue,
+                "channel_pid": _channel_pid(consumer.connection, consumer.channel),
+                "consumer_tag": consumer.tag,
+                "ack_required": not consumer.no_ack,
+                "prefetch_count": consumer.prefetch,
+                "active": consumer.active,
+                "activity_status": "up" if consumer.active else "waiting",
+                "arguments": FieldTable({"x-priority": consumer.priority} if consumer.priority else {}),
             }
-            for consumer in _read(cli, "list_consumers", vhost=cli.require_vhost()["name"])
+            for consumer in all_rows(lambda page: cli.call(api.ListConsumers(page)), query)
         ],
     )
 
@@ -128,7 +131,7 @@ def list_consumers(cli: Invocation) -> Table:
 def _close(cli: Invocation, connection_id: str, reason: str) -> bool:
     """Close a connection. Return False if it is not open."""
     try:
-        cli.change("close_connection", id=connection_id, reason=reason)
+        cli.change(api.CloseConnection(id=connection_id, reason=reason))
     except ControlError as error:
         if error.code != protocol.NOT_FOUND:
             raise
@@ -149,17 +152,17 @@ def close_connection(cli: Invocation) -> None:
 def close_all_connections(cli: Invocation) -> Message:
     """Close the node's connections in one virtual host or in all."""
     reason, limit = cli.arguments[0], max(cli.integer_option("limit", 0), 0)
-    filters = {"node": cli.node.name}
+    query = replace(ALL, node=cli.node.name)
     if "global" in cli.options:
         cli.announce(
             f"Closing all connections to node {cli.node.name} (across all vhosts), reason: {reason}..."
         )
     else:
         cli.announce(f"Closing {limit or 'all'} connections in vhost {cli.vhost}, reason: {reason}...")
-        filters["vhost"] = cli.require_vhost()["name"]
-    connections = _read(cli, "list_connections", **filters)[: limit or None]
+        query = replace(query, vhost=cli.require_vhost().name)
+    connections = _read_connections(cli, query)[: limit or None]
     return Message(
-        f"Closed {sum(_close(cli, connection['id'], reason) for connection in connections)} connections"
+        f"Closed {sum(_close(cli, connection.id, reason) for connection in connections)} connections"
     )
 
 
@@ -168,7 +171,7 @@ def close_all_user_connections(cli: Invocation) -> None:
     """Close a user's connections on all nodes."""
     name, reason = cli.arguments
     cli.announce(f"Closing connections of user {name}, reason: {reason}...")
-    for connection in _read(cli, "list_connections", user=name):
+    for connection in _read_connections(cli, replace(ALL, user=name)):
         # An empty name disables the filter of the listing.
-        if connection["user"] == name:
-            _close(cli, connection["id"], reason)
+        if connection.user == name:
+            _close(cli, connection.id, reason)

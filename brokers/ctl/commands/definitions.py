@@ -11,6 +11,7 @@ from brokers.ctl.invocation import Invocation, parse_json_object
 from brokers.ctl.output import Message, to_json
 from brokers.ctl.registry import commands
 from brokers.engine import RABBITMQ_VERSION
+from brokers.engine.control import api
 
 
 def _check_format(cli: Invocation) -> None:
@@ -26,7 +27,7 @@ def export_definitions(cli: Invocation) -> Message | None:
     if path != "-":
         cli.announce(f'Exporting definitions in JSON to a file at "{path}" ...')
     versions = {"rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION}
-    document = versions | cli.call("definitions")["definitions"]
+    document = versions | cli.call(api.ExportDefinitions())["definitions"]
     if path == "-":
         return Message(to_json(document), document)
     try:
@@ -55,7 +56,7 @@ def import_definitions(cli: Invocation) -> Message:
         cli.announce("Importing definitions in JSON from standard input ...")
         content = sys.stdin.buffer.read()
     definitions = parse_json_object(content, ExitCode.DATA_ERROR)
-    result = cli.change("import_definitions", definitions=definitions, overwrite=True)
+    result = cli.change(api.ImportDefinitions(definitions=definitions, overwrite=True))
     if result["conflicts"]:
         raise failure(
             ExitCode.DATA_ERROR, "\n".join(["Some definitions were not imported:", *result["conflicts"]])

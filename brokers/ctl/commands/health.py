@@ -14,6 +14,7 @@ from brokers.ctl.invocation import Invocation, Row, parse_positive_integer
 from brokers.ctl.listeners import read_certificate_expiry, read_listeners
 from brokers.ctl.output import Message
 from brokers.ctl.registry import commands
+from brokers.engine.control import api
 from brokers.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 
 STARTUP_TIMEOUT_S: Final = 300
@@ -21,7 +22,7 @@ CONNECT_TIMEOUT_S: Final = 5.0
 _ALARM_LABELS: Final = {"memory": "Memory", "disk": "Free disk space"}
 
 
-def own_row(status: Row) -> Row:
+def own_row(status: api.Snapshot) -> Row:
     """Return the row of the node that reported the cluster ``status``."""
     return next(row for row in status["nodes"] if row["name"] == status["answered_by"])
 
@@ -78,7 +79,7 @@ def ping(cli: Invocation) -> Message:
         f"Will ping {cli.node.name}. This only checks if the OS process is running and accepts CLI connections. "
         f"Timeout: {cli.timeout_s * 1000} ms."
     )
-    cli.call("ping")
+    cli.call(api.Ping())
     return Message("Ping succeeded")
 
 

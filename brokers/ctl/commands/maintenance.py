@@ -9,6 +9,7 @@ from brokers.ctl.errors import CommandError, ExitCode, failure, invalid_argument
 from brokers.ctl.invocation import Invocation
 from brokers.ctl.output import Message, Table
 from brokers.ctl.registry import commands
+from brokers.engine.control import api
 from brokers.http_api.rabbitmq_terms import REPLICA_COLUMNS, replica_status
 
 _SINGLE_NODE: Final = "seems to be the only one in a single node cluster"
@@ -16,8 +17,8 @@ _SINGLE_NODE: Final = "seems to be the only one in a single node cluster"
 
 def _find_critical_groups(cli: Invocation) -> list[str]:
     """Describe the queues, and the metadata, that would lose their quorum if the node stopped."""
-    snapshot, name = cli.call("snapshot"), cli.node.name
-    vhosts = {vhost["name"] for vhost in cli.call("list_vhosts")}
+    snapshot, name = cli.call(api.GetSnapshot()), cli.node.name
+    vhosts = {vhost.name for vhost in cli.call(api.ListVhosts())}
     up = {node["name"] for node in snapshot["nodes"] if node["state"] != "down"}
     groups = {"the cluster metadata": {voter: voter in up for voter in snapshot["metadata"]["voters"]}}
     for queue in snapshot["queues"]:
@@ -79,7 +80,7 @@ def quorum_status(cli: Invocation) -> Table:
     """Show the Raft state of each replica of a queue, as last reported to the node."""
     name = cli.arguments[0]
     cli.announce(f"Status of quorum queue {name} on node {cli.node.name} ...")
-    queue = cli.call("queue", vhost=cli.vhost, name=name)
+    queue = cli.call(api.GetQueue(vhost=cli.vhost, name=name))
     if queue["type"] == "classic":
         raise failure(ExitCode.UNAVAILABLE, "Cannot get quorum status of a classic queue")
     if "formatter" not in cli.options:
@@ -94,14 +95,9 @@ def drain(cli: Invocation) -> None:
     cli.announce(
         f"Will put node {name} into maintenance mode. The node will no longer serve any client traffic!"
     )
-    cli.change("drain", node=name, close_clients=True)
-
-    def is_drained() -> bool:
-        progress = cli.call("drain_status", node=name)
-        return bool(progress["draining"] and progress["leaders"] <= progress["stuck"])
-
+    cli.change(api.Drain(node=name, close_clients=True))
     cli.wait_until(
-        is_drained,
+        lambda: cli.call(api.GetDrainStatus(name)).done,
         CommandError(ExitCode.TEMPORARY_FAILURE, f"Error: {name} still leads queues. The drain continues."),
     )
 
@@ -113,7 +109,7 @@ def revive(cli: Invocation) -> None:
         f"Will put node {cli.node.name} back into regular operating mode. "
         "The node will again serve client traffic and host primary queue replicas."
     )
-    cli.change("undrain", node=cli.node.name)
+    cli.change(api.Undrain(node=cli.node.name))
 
 
 @commands.add("rebalance", "[<type>]")
@@ -135,12 +131,13 @@ def post_upgrade(cli: Invocation) -> Table:
 
 def _rebalance(cli: Invocation) -> Table:
     cli.wait_until(
-        lambda: not cli.change("rebalance")["moves"],
+        lambda: not cli.change(api.Rebalance())["moves"],
         CommandError(
             ExitCode.TEMPORARY_FAILURE, "Error: the leaders are not balanced yet. Run the command again."
         ),
     )
     columns = ("Node name", "Number of quorum queues")
     return Table(
-        columns, [dict(zip(columns, item, strict=True)) for item in cli.call("balance")["leaders"].items()]
+        columns,
+        [dict(zip(columns, item, strict=True)) for item in cli.call(api.GetBalance()).leaders.items()],
     )

@@ -8,6 +8,7 @@ from brokers.ctl.errors import ExitCode, failure
 from brokers.ctl.invocation import Invocation
 from brokers.ctl.output import Table, to_json
 from brokers.ctl.registry import commands
+from brokers.engine.control import api
 from brokers.engine.feature_flags import FEATURE_FLAGS
 
 
@@ -16,7 +17,7 @@ def list_parameters(cli: Invocation) -> Table:
     """List the limits and operator policies of a virtual host as runtime parameters."""
     cli.announce(f'Listing runtime parameters for vhost "{cli.vhost}" ...')
     cli.require_vhost()
-    rows = cli.call("list_definitions", sections=["parameters"])["parameters"]
+    rows = cli.call(api.ListDefinitions(sections=["parameters"]))["parameters"]
     return Table(
         ("component", "name", "value"),
         [{**row, "value": to_json(row["value"])} for row in rows if row["vhost"] == cli.vhost],
@@ -27,7 +28,7 @@ def list_parameters(cli: Invocation) -> Table:
 def list_global_parameters(cli: Invocation) -> Table:
     """List the global parameters."""
     cli.announce("Listing global runtime parameters ...")
-    rows = cli.call("list_definitions", sections=["global_parameters"])["global_parameters"]
+    rows = cli.call(api.ListDefinitions(sections=["global_parameters"]))["global_parameters"]
     return Table(("name", "value"), [{**row, "value": to_json(row["value"])} for row in rows])
 
 
@@ -40,21 +41,21 @@ def set_global_parameter(cli: Invocation) -> None:
         value = json.loads(text)
     except ValueError as error:
         raise failure(ExitCode.UNAVAILABLE, f"Could not parse JSON document: {error}") from error
-    cli.change("set_global_parameter", name=name, value=value)
+    cli.change(api.SetGlobalParameter(name=name, value=value))
 
 
 @commands.add("clear_global_parameter", "<name>")
 def clear_global_parameter(cli: Invocation) -> None:
     """Delete a global parameter."""
     cli.announce(f'Clearing global runtime parameter "{cli.arguments[0]}" ...')
-    cli.change("delete_global_parameter", name=cli.arguments[0])
+    cli.change(api.DeleteGlobalParameter(name=cli.arguments[0]))
 
 
 @commands.add("set_cluster_name", "<name>")
 def set_cluster_name(cli: Invocation) -> None:
     """Set the name that the cluster shows to clients."""
     cli.announce(f"Setting cluster name to {cli.arguments[0]} ...")
-    cli.change("set_global_parameter", name="cluster_name", value=cli.arguments[0])
+    cli.change(api.SetGlobalParameter(name="cluster_name", value=cli.arguments[0]))
 
 
 @commands.add("list_feature_flags", "[<column> ...]")
@@ -62,7 +63,7 @@ def list_feature_flags(cli: Invocation) -> Table:
     """List the feature flags. All are enabled."""
     columns = cli.columns("name state", "stability provided_by desc doc_url")
     cli.announce("Listing feature flags ...")
-    cli.call("ping")
+    cli.call(api.Ping())
     common = {"state": "enabled", "stability": "required", "provided_by": "rabbit"}
     return Table(columns, [{"name": name, "desc": text, **common} for name, text in FEATURE_FLAGS.items()])
 
@@ -72,7 +73,7 @@ def enable_feature_flag(cli: Invocation) -> None:
     """Succeed for ``all`` or a listed feature flag, because these are already enabled."""
     name = cli.arguments[0]
     cli.announce("Enabling all feature flags ..." if name == "all" else f'Enabling feature flag "{name}" ...')
-    cli.call("ping")
+    cli.call(api.Ping())
     if name != "all" and name not in FEATURE_FLAGS:
         raise failure(
             ExitCode.USAGE,

@@ -10,6 +10,7 @@ from brokers.ctl.invocation import Invocation
 from brokers.ctl.output import Message
 from brokers.ctl.registry import plugin_commands
 from brokers.engine import RABBITMQ_VERSION
+from brokers.engine.control import api
 from brokers.engine.plugins import BUILT_IN_PLUGINS, EVENT_EXCHANGE_PLUGIN
 
 _PLUGINS_USAGE: Final = "<plugin> [<plugin> ...] [--offline] [--online]"
@@ -70,6 +71,6 @@ def is_enabled(cli: Invocation) -> Message:
     names = ", ".join(cli.arguments)
     text = f"Plugin {names} is enabled" if len(cli.arguments) == 1 else f"Plugins {names} are enabled"
     if "offline" not in cli.options:
-        cli.call("ping")
+        cli.call(api.Ping())
         text += f" on node {cli.node.name}"
     return Message(text)

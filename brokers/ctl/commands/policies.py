@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Final
 
 from brokers.ctl.errors import ExitCode, failure
-from brokers.ctl.invocation import Invocation, Row, parse_json_object
+from brokers.ctl.invocation import Invocation, parse_json_object
 from brokers.ctl.output import Table, to_json
 from brokers.ctl.registry import commands
+from brokers.engine.control import api
+from brokers.engine.control.definition_rows import Policy
 
 _SET_USAGE: Final = (
     "[--vhost <vhost>] [--priority <priority>] [--apply-to <kind>] <name> <pattern> <definition>"
 )
 
 
-def _read_policies(cli: Invocation, *, is_operator: bool) -> dict[str, Row]:
+def _read_policies(cli: Invocation, *, is_operator: bool) -> dict[str, Policy]:
     """Return the policies or the operator policies of the virtual host, by name."""
-    rows = cli.call("policies", vhost=cli.vhost)
-    return {row["name"]: row for row in rows if row["operator"] == is_operator}
+    rows = cli.call(api.ListPolicies(vhost=cli.vhost))
+    return {row.name: row for row in rows if row.operator == is_operator}
 
 
 def _list(cli: Invocation, *, is_operator: bool) -> Table:
@@ -26,16 +29,16 @@ def _list(cli: Invocation, *, is_operator: bool) -> Table:
         ("vhost", "name", "pattern", "apply-to", "definition", "priority"),
         [
             {
-                **row,
-                "apply-to": row["apply_to"],
-                "definition": to_json(dict(sorted(row["definition"].items()))),
+                **asdict(row),
+                "apply-to": row.apply_to,
+                "definition": to_json(dict(sorted(row.definition.items()))),
             }
             for row in _read_policies(cli, is_operator=is_operator).values()
         ],
     )
 
 
-def _set(cli: Invocation, method: str, label: str) -> None:
+def _set(cli: Invocation, command: type[api.SetPolicy], label: str) -> None:
     name, pattern, definition = cli.arguments
     priority = cli.integer_option("priority", 0)
     cli.announce(
@@ -43,22 +46,15 @@ def _set(cli: Invocation, method: str, label: str) -> None:
         f'for vhost "{cli.vhost}" ...'
     )
     cli.require_vhost()
-    cli.change(
-        method,
-        vhost=cli.vhost,
-        name=name,
-        pattern=pattern,
-        definition=parse_json_object(definition),
-        priority=priority,
-        apply_to=cli.options.get("apply-to", "all"),
-    )
+    apply_to = cli.options.get("apply-to", "all")
+    cli.change(command(name, pattern, parse_json_object(definition), apply_to, priority, vhost=cli.vhost))
 
 
-def _clear(cli: Invocation, method: str, *, is_operator: bool) -> None:
+def _clear(cli: Invocation, command: type[api.DeletePolicy], *, is_operator: bool) -> None:
     cli.require_vhost()
     if cli.arguments[0] not in _read_policies(cli, is_operator=is_operator):
         raise failure(ExitCode.UNAVAILABLE, "Parameter does not exist")
-    cli.change(method, vhost=cli.vhost, name=cli.arguments[0])
+    cli.change(command(cli.arguments[0], vhost=cli.vhost))
 
 
 @commands.add("list_policies", "[--vhost <vhost>]")
@@ -71,14 +67,14 @@ def list_policies(cli: Invocation) -> Table:
 @commands.add("set_policy", _SET_USAGE)
 def set_policy(cli: Invocation) -> None:
     """Create or replace a policy."""
-    _set(cli, "set_policy", "policy")
+    _set(cli, api.SetPolicy, "policy")
 
 
 @commands.add("clear_policy", "[--vhost <vhost>] <name>")
 def clear_policy(cli: Invocation) -> None:
     """Delete a policy."""
     cli.announce(f'Clearing policy "{cli.arguments[0]}" on vhost "{cli.vhost}" ...')
-    _clear(cli, "delete_policy", is_operator=False)
+    _clear(cli, api.DeletePolicy, is_operator=False)
 
 
 @commands.add("list_operator_policies", "[--vhost <vhost>]")
@@ -91,11 +87,11 @@ def list_operator_policies(cli: Invocation) -> Table:
 @commands.add("set_operator_policy", _SET_USAGE)
 def set_operator_policy(cli: Invocation) -> None:
     """Create or replace an operator policy."""
-    _set(cli, "set_operator_policy", "operator policy override")
+    _set(cli, api.SetOperatorPolicy, "operator policy override")
 
 
 @commands.add("clear_operator_policy", "[--vhost <vhost>] <name>")
 def clear_operator_policy(cli: Invocation) -> None:
     """Delete an operator policy."""
     cli.announce(f'Clearing operator policy "{cli.arguments[0]}" on vhost "{cli.vhost}" ...')
-    _clear(cli, "delete_operator_policy", is_operator=True)
+    _clear(cli, api.DeleteOperatorPolicy, is_operator=True)

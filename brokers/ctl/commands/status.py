@@ -12,6 +12,7 @@ from brokers.ctl.listeners import read_listeners
 from brokers.ctl.output import Message, to_json
 from brokers.ctl.registry import commands
 from brokers.engine import RABBITMQ_VERSION
+from brokers.engine.control import api
 from brokers.engine.plugins import BUILT_IN_PLUGINS
 from brokers.http_api.rabbitmq_terms import MEMORY_CATEGORIES
 
@@ -53,7 +54,7 @@ def version(cli: Invocation) -> Message:
 def server_version(cli: Invocation) -> Message:
     """Print the RabbitMQ version that the node announces."""
     cli.announce(f"Asking node {cli.node.name} for its RabbitMQ version...")
-    cli.call("ping")
+    cli.call(api.Ping())
     return Message(RABBITMQ_VERSION, {"result": "ok", "value": RABBITMQ_VERSION})
 
 
@@ -62,8 +63,8 @@ def status(cli: Invocation) -> Message:
     """Show the node's version, alarms, resource usage and listeners."""
     size = _size_formatter(cli)
     cli.announce(f"Status of node {cli.node.name} ...")
-    node, vhosts, listeners = own_row(cli.cluster_status()), cli.call("list_vhosts"), read_listeners(cli)
-    is_drained, queue_count = node["state"] == "draining", sum(vhost["queues"] for vhost in vhosts)
+    node, vhosts, listeners = own_row(cli.cluster_status()), cli.call(api.ListVhosts()), read_listeners(cli)
+    is_drained, queue_count = node["state"] == "draining", sum(vhost.queues for vhost in vhosts)
     watermark = size(node["memory_limit"])
     data_directory = str(cli.config.data_dir(node["name"]))
     sections = {
@@ -129,8 +130,8 @@ def memory_breakdown(cli: Invocation) -> Message:
     """Show the node's estimated memory usage by category, largest first."""
     size = _size_formatter(cli)
     cli.announce(f"Reporting memory breakdown on node {cli.node.name}...")
-    usage = cli.call("node_usage", node=cli.node.name)
-    parts = {category: usage["memory_parts"][part] for part, category in MEMORY_CATEGORIES.items()}
+    usage = cli.call(api.GetNodeUsage(node=cli.node.name))
+    parts = {category: usage.memory_parts[part] for part, category in MEMORY_CATEGORIES.items()}
     total = sum(parts.values()) or 1
     lines = [
         f"{category}: {size(count)} ({round(100 * count / total, 2)}%)"

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Final
 
 from brokers.ctl.errors import CommandError, ExitCode, failure
 from brokers.ctl.invocation import Invocation, Row
 from brokers.ctl.output import FieldTable, Message, Table
 from brokers.ctl.registry import commands
-from brokers.engine.control import protocol
-from brokers.engine.control.paging import read_all
+from brokers.engine.control import api, protocol
 from brokers.engine.control.protocol import ControlError
 
 _QUEUE_COLUMNS: Final = (
@@ -23,23 +23,14 @@ _UNREPORTED_QUEUE_COLUMNS: Final = (
     "message_bytes_persistent head_message_timestamp disk_reads disk_writes memory"
 )
 """These are printed as empty cells, as RabbitMQ does for columns that a queue type lacks."""
-_DEFAULT_EXCHANGE: Final[Row] = {
-    "name": "",
-    "type": "direct",
-    "durable": True,
-    "auto_delete": False,
-    "internal": False,
-    "arguments": {},
-}
-"""The control API does not list it, because it is not stored."""
 _QUEUE_STATES: Final = {"running": "running", "no-quorum": "minority"}
 
 
 def _read_queues(cli: Invocation) -> list[Row]:
     # The snapshot also has the queues of the console's own virtual host, which list_vhosts omits.
-    if cli.find("list_vhosts", cli.vhost) is None:
+    if cli.find_vhost(cli.vhost) is None:
         return []
-    return [queue for queue in cli.call("snapshot")["queues"] if queue["vhost"] == cli.vhost]
+    return [queue for queue in cli.call(api.GetSnapshot())["queues"] if queue["vhost"] == cli.vhost]
 
 
 @commands.add("list_queues", "[--vhost <vhost>] [--online] [--offline] [--local] [<column> ...]")
@@ -81,10 +72,8 @@ def list_exchanges(cli: Invocation) -> Table:
     columns = cli.columns("name type", "durable auto_delete internal arguments policy")
     cli.announce(f"Listing exchanges for vhost {cli.vhost} ...")
     cli.require_vhost()
-    rows = read_all(lambda query: cli.call("find_exchanges", query=query), vhost=cli.vhost)
-    return Table(
-        columns, ({**row, "arguments": FieldTable(row["arguments"])} for row in (_DEFAULT_EXCHANGE, *rows))
-    )
+    rows = cli.call(api.ListExchanges(cli.vhost))
+    return Table(columns, ({**asdict(row), "arguments": FieldTable(row.arguments)} for row in rows))
 
 
 @commands.add("list_bindings", "[--vhost <vhost>] [<column> ...]")
@@ -93,29 +82,18 @@ def list_bindings(cli: Invocation) -> Table:
     columns = cli.columns("source_name source_kind destination_name destination_kind routing_key arguments")
     cli.announce(f"Listing bindings for vhost {cli.vhost}...")
     cli.require_vhost()
-    implicit: list[Row] = [
-        {
-            "source": "",
-            "kind": "queue",
-            "destination": queue["name"],
-            "routing_key": queue["name"],
-            "arguments": {},
-        }
-        for queue in _read_queues(cli)
-    ]
-    explicit = read_all(lambda query: cli.call("find_bindings", vhost=cli.vhost, query=query))
     return Table(
         columns,
         [
             {
-                "source_name": binding["source"],
+                "source_name": binding.source,
                 "source_kind": "exchange",
-                "destination_name": binding["destination"],
-                "destination_kind": binding["kind"],
-                "routing_key": binding["routing_key"],
-                "arguments": FieldTable(binding["arguments"]),
+                "destination_name": binding.destination,
+                "destination_kind": binding.kind,
+                "routing_key": binding.routing_key,
+                "arguments": FieldTable(binding.arguments),
             }
-            for binding in (*implicit, *explicit)
+            for binding in cli.call(api.ListBindings(cli.vhost))
         ],
     )
 
@@ -126,7 +104,7 @@ def purge_queue(cli: Invocation) -> None:
     name = cli.arguments[0]
     cli.announce(f"Purging queue '{name}' in vhost '{cli.vhost}' ...")
     try:
-        cli.change("purge_queue", vhost=cli.vhost, name=name)
+        cli.change(api.PurgeQueue(vhost=cli.vhost, name=name))
     except ControlError as error:
         if error.code != protocol.NOT_FOUND:
             raise
@@ -142,13 +120,8 @@ def delete_queue(cli: Invocation) -> Message:
     conditions = [f"if queue is {state} " for state in ("empty", "unused") if f"if-{state}" in cli.options]
     cli.announce(f"Deleting queue '{name}' on vhost '{cli.vhost}' {'and '.join(conditions)}...")
     try:
-        deleted = cli.change(
-            "delete_queue",
-            vhost=cli.vhost,
-            name=name,
-            if_empty="if-empty" in cli.options,
-            if_unused="if-unused" in cli.options,
-        )
+        if_unused, if_empty = "if-unused" in cli.options, "if-empty" in cli.options
+        deleted = cli.change(api.DeleteQueue(name, if_unused, if_empty, vhost=cli.vhost))
     except ControlError as error:
         if error.code == protocol.NOT_FOUND:
             raise failure(ExitCode.USAGE, "No such queue was found") from error

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
+from dataclasses import asdict
 from typing import Final
 
 from brokers.ctl.errors import ExitCode, failure, invalid_arguments
-from brokers.ctl.invocation import Invocation, Row, parse_json_object
+from brokers.ctl.invocation import Invocation, parse_json_object
 from brokers.ctl.output import Message, Table, to_json
 from brokers.ctl.registry import commands
 from brokers.engine.config import LOOPBACK
-from brokers.engine.control import protocol
+from brokers.engine.control import api, protocol
+from brokers.engine.control.definition_rows import User
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata import passwords
 
@@ -20,16 +22,16 @@ _PATTERNS: Final = ("configure", "write", "read")
 _TOPIC_FIELDS: Final = ("exchange", "write", "read")
 
 
-def _require_user(cli: Invocation, name: str) -> Row:
-    if (user := cli.find("list_users", name)) is None:
+def _require_user(cli: Invocation, name: str) -> User:
+    if (user := cli.find_user(name)) is None:
         raise failure(ExitCode.NO_USER, f'User "{name}" does not exist')
     return user
 
 
 def _require_user_and_vhost(cli: Invocation, name: str) -> None:
-    if cli.find("list_users", name) is None:
+    if cli.find_user(name) is None:
         raise failure(ExitCode.NO_USER, f"User {name} does not exist")
-    if cli.find("list_vhosts", cli.vhost) is None:
+    if cli.find_vhost(cli.vhost) is None:
         raise failure(ExitCode.UNAVAILABLE, f"Virtual host {cli.vhost} does not exist")
 
 
@@ -48,16 +50,18 @@ def _read_password(cli: Invocation, missing_code: ExitCode = ExitCode.SOFTWARE, 
     return password
 
 
-def _password_params(password: str) -> Row:
+def _set_password(name: str, password: str) -> api.SetUser:
     # An empty password disables password logins.
-    return {"password": password} if password else {"password_hash": ""}
+    return api.SetUser(name, password) if password else api.SetUser(name, password_hash="")
 
 
 @commands.add("list_users")
 def list_users(cli: Invocation) -> Table:
     """List the users and their tags."""
     cli.announce("Listing users ...")
-    return Table(("user", "tags"), [{**user, "user": user["name"]} for user in cli.call("list_users")])
+    return Table(
+        ("user", "tags"), [{"user": user.name, "tags": list(user.tags)} for user in cli.call(api.ListUsers())]
+    )
 
 
 @commands.add("add_user", "<username> [<password>] [--pre-hashed-password]")
@@ -66,13 +70,13 @@ def add_user(cli: Invocation) -> Message:
     name = cli.arguments[0]
     cli.announce(f'Adding user "{name}" ...')
     password = _read_password(cli, ExitCode.DATA_ERROR)
-    if cli.find("list_users", name) is not None:
+    if cli.find_user(name) is not None:
         document = {"result": "error", "node": cli.node.name, "message": f"User {name} already exists"}
         raise failure(ExitCode.SOFTWARE, f'User "{name}" already exists', document)
     if "pre-hashed-password" in cli.options:
-        cli.change("set_user", name=name, password_hash=f"rabbit_password_hashing_sha256${password}")
+        cli.change(api.SetUser(name=name, password_hash=f"rabbit_password_hashing_sha256${password}"))
     else:
-        cli.change("set_user", name=name, **_password_params(password))
+        cli.change(_set_password(name, password))
     text = (
         "Done. Don't forget to grant the user permissions to some virtual hosts! "
         "See 'rabbitmqctl help set_permissions' to learn more."
@@ -85,8 +89,8 @@ def delete_user(cli: Invocation) -> None:
     """Delete a user, if it exists, and close its connections."""
     name = cli.arguments[0]
     cli.announce(f'Deleting user "{name}" ...')
-    if cli.find("list_users", name) is not None:
-        cli.change("delete_user", name=name)
+    if cli.find_user(name) is not None:
+        cli.change(api.DeleteUser(name=name))
 
 
 @commands.add("change_password", "<username> [<password>]")
@@ -96,7 +100,7 @@ def change_password(cli: Invocation) -> None:
     cli.announce(f'Changing password for user "{name}" ...')
     password = _read_password(cli)
     _require_user(cli, name)
-    cli.change("set_user", name=name, **_password_params(password))
+    cli.change(_set_password(name, password))
 
 
 @commands.add("hash_password", "[<password>]")
@@ -117,7 +121,7 @@ def clear_password(cli: Invocation) -> None:
     name = cli.arguments[0]
     cli.announce(f'Clearing password for user "{name}" ...')
     _require_user(cli, name)
-    cli.change("set_user", name=name, password_hash="")
+    cli.change(api.SetUser(name=name, password_hash=""))
 
 
 @commands.add("authenticate_user", "<username> [<password>]")
@@ -126,7 +130,7 @@ def authenticate_user(cli: Invocation) -> Message:
     name = cli.arguments[0]
     cli.announce(f'Authenticating user "{name}" ...')
     try:
-        cli.call("authenticate", user=name, password=_read_password(cli), host=LOOPBACK, port=0)
+        cli.call(api.Authenticate(user=name, password=_read_password(cli), host=LOOPBACK, port=0))
     except ControlError as error:
         if error.code != protocol.ACCESS_REFUSED:
             raise
@@ -141,7 +145,7 @@ def set_user_tags(cli: Invocation) -> None:
     name, *tags = cli.arguments
     cli.announce(f'Setting tags for user "{name}" to [{", ".join(tags)}] ...')
     _require_user(cli, name)
-    cli.change("set_user", name=name, tags=[tag for tag in tags if tag])
+    cli.change(api.SetUser(name=name, tags=[tag for tag in tags if tag]))
 
 
 @commands.add("list_permissions", "[--vhost <vhost>]")
@@ -149,7 +153,7 @@ def list_permissions(cli: Invocation) -> Table:
     """List the permissions in a virtual host."""
     cli.announce(f'Listing permissions for vhost "{cli.vhost}" ...')
     cli.require_vhost()
-    return Table(("user", *_PATTERNS), cli.call("list_permissions", vhost=cli.vhost))
+    return Table(("user", *_PATTERNS), map(asdict, cli.call(api.ListPermissions(vhost=cli.vhost))))
 
 
 @commands.add("list_user_permissions", "<username>")
@@ -158,7 +162,7 @@ def list_user_permissions(cli: Invocation) -> Table:
     name = cli.arguments[0]
     cli.announce(f'Listing permissions for user "{name}" ...')
     _require_user(cli, name)
-    return Table(("vhost", *_PATTERNS), cli.call("list_permissions", user=name))
+    return Table(("vhost", *_PATTERNS), map(asdict, cli.call(api.ListPermissions(user=name))))
 
 
 @commands.add("set_permissions", "[--vhost <vhost>] <username> <conf> <write> <read>")
@@ -167,7 +171,7 @@ def set_permissions(cli: Invocation) -> None:
     name, configure, write, read = cli.arguments
     cli.announce(f'Setting permissions for user "{name}" in vhost "{cli.vhost}" ...')
     _require_user_and_vhost(cli, name)
-    cli.change("set_permissions", user=name, vhost=cli.vhost, configure=configure, write=write, read=read)
+    cli.change(api.SetPermissions(user=name, vhost=cli.vhost, configure=configure, write=write, read=read))
 
 
 @commands.add("set_permissions_globally", "<username> <conf> <write> <read>")
@@ -176,9 +180,9 @@ def set_permissions_globally(cli: Invocation) -> None:
     name, configure, write, read = cli.arguments
     cli.announce(f'Setting permissions for user "{name}" in all virtual hosts ...')
     _require_user(cli, name)
-    for vhost in cli.call("list_vhosts"):
+    for vhost in cli.call(api.ListVhosts()):
         cli.change(
-            "set_permissions", user=name, vhost=vhost["name"], configure=configure, write=write, read=read
+            api.SetPermissions(user=name, vhost=vhost.name, configure=configure, write=write, read=read)
         )
 
 
@@ -188,8 +192,8 @@ def clear_permissions(cli: Invocation) -> None:
     name = cli.arguments[0]
     cli.announce(f'Clearing permissions for user "{name}" in vhost "{cli.vhost}" ...')
     _require_user_and_vhost(cli, name)
-    if cli.call("list_permissions", user=name, vhost=cli.vhost):
-        cli.change("delete_permissions", user=name, vhost=cli.vhost)
+    if cli.call(api.ListPermissions(user=name, vhost=cli.vhost)):
+        cli.change(api.DeletePermissions(user=name, vhost=cli.vhost))
 
 
 @commands.add("list_topic_permissions", "[--vhost <vhost>]")
@@ -197,7 +201,7 @@ def list_topic_permissions(cli: Invocation) -> Table:
     """List the topic permissions in a virtual host."""
     cli.announce(f'Listing topic permissions for vhost "{cli.vhost}" ...')
     cli.require_vhost()
-    return Table(("user", *_TOPIC_FIELDS), cli.call("list_topic_permissions", vhost=cli.vhost))
+    return Table(("user", *_TOPIC_FIELDS), map(asdict, cli.call(api.ListTopicPermissions(vhost=cli.vhost))))
 
 
 @commands.add("list_user_topic_permissions", "<username>")
@@ -206,7 +210,7 @@ def list_user_topic_permissions(cli: Invocation) -> Table:
     name = cli.arguments[0]
     cli.announce(f'Listing topic permissions for user "{name}" ...')
     _require_user(cli, name)
-    return Table(("vhost", *_TOPIC_FIELDS), cli.call("list_topic_permissions", user=name))
+    return Table(("vhost", *_TOPIC_FIELDS), map(asdict, cli.call(api.ListTopicPermissions(user=name))))
 
 
 @commands.add("set_topic_permissions", "[--vhost <vhost>] <username> <exchange> <write> <read>")
@@ -215,19 +219,19 @@ def set_topic_permissions(cli: Invocation) -> None:
     name, exchange, write, read = cli.arguments
     cli.announce(f'Setting topic permissions on "{exchange}" for user "{name}" in vhost "{cli.vhost}" ...')
     _require_user_and_vhost(cli, name)
-    cli.change("set_topic_permissions", user=name, vhost=cli.vhost, exchange=exchange, write=write, read=read)
+    cli.change(api.SetTopicPermissions(user=name, vhost=cli.vhost, exchange=exchange, write=write, read=read))
 
 
 @commands.add("clear_topic_permissions", "[--vhost <vhost>] <username> [<exchange>]")
 def clear_topic_permissions(cli: Invocation) -> None:
     """Remove a user's topic permissions for one exchange or for all."""
-    name, exchange = (*cli.arguments, None)[:2]
+    name, exchange = cli.arguments[0], (*cli.arguments, None)[1]
     scope = "" if exchange is None else f' on "{exchange}"'
     cli.announce(f'Clearing topic permissions{scope} for user "{name}" in vhost "{cli.vhost}" ...')
-    _require_user_and_vhost(cli, cli.arguments[0])
-    permissions = cli.call("list_topic_permissions", user=name, vhost=cli.vhost)
-    if any(exchange in (None, permission["exchange"]) for permission in permissions):
-        cli.change("delete_topic_permissions", user=name, vhost=cli.vhost, exchange=exchange)
+    _require_user_and_vhost(cli, name)
+    permissions = cli.call(api.ListTopicPermissions(user=name, vhost=cli.vhost))
+    if any(exchange in (None, permission.exchange) for permission in permissions):
+        cli.change(api.DeleteTopicPermissions(user=name, vhost=cli.vhost, exchange=exchange))
 
 
 @commands.add("list_user_limits", "[--user <username>] [--global]")
@@ -235,14 +239,14 @@ def list_user_limits(cli: Invocation) -> Table | Message:
     """List the limits of one user or of all users."""
     if "global" in cli.options:
         cli.announce("Listing limits for all users ...")
-        users = [user for user in cli.call("list_users") if user["limits"]]
+        users = [user for user in cli.call(api.ListUsers()) if user.limits]
         return Table(
-            ("user", "limits"), [{"user": user["name"], "limits": to_json(user["limits"])} for user in users]
+            ("user", "limits"), [{"user": user.name, "limits": to_json(user.limits)} for user in users]
         )
     if "user" not in cli.options:
         raise invalid_arguments("specify --user or --global")
     cli.announce(f'Listing limits for user "{cli.options["user"]}" ...')
-    limits = _require_user(cli, cli.options["user"])["limits"]
+    limits = _require_user(cli, cli.options["user"]).limits
     return Message(to_json(limits), limits)
 
 
@@ -252,7 +256,7 @@ def set_user_limits(cli: Invocation) -> None:
     name, definition = cli.arguments
     cli.announce(f'Setting user limits to "{definition}" for user "{name}" ...')
     _require_user(cli, name)
-    cli.change("set_user_limits", user=name, limits=parse_json_object(definition))
+    cli.change(api.SetUserLimits(user=name, limits=parse_json_object(definition)))
 
 
 @commands.add("clear_user_limits", "<username> <limit>")
@@ -261,6 +265,6 @@ def clear_user_limits(cli: Invocation) -> None:
     name, limit = cli.arguments
     scope = "all limits" if limit == "all" else f'"{limit}" limit'
     cli.announce(f'Clearing {scope} for user "{name}" ...')
-    current = _require_user(cli, name)["limits"]
+    current = _require_user(cli, name).limits
     if cleared := dict.fromkeys(current if limit == "all" else [limit], NO_LIMIT):
-        cli.change("set_user_limits", user=name, limits=cleared)
+        cli.change(api.SetUserLimits(user=name, limits=cleared))

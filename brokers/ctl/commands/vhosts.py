@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Final
 
 from brokers.ctl.errors import no_such_vhost
 from brokers.ctl.invocation import Invocation, Row, parse_json_object
 from brokers.ctl.output import Message, Table, to_json
 from brokers.ctl.registry import commands
+from brokers.engine.control import api
+from brokers.engine.control.definition_rows import VHost
 
 _SETTINGS_USAGE: Final = "<vhost> [--description <text>] [--tags <tags>] [--default-queue-type <type>]"
 
@@ -20,8 +23,8 @@ def list_vhosts(cli: Invocation) -> Table:
     return Table(
         columns,
         [
-            {**vhost, "protected_from_deletion": vhost.get("is_protected", False)}
-            for vhost in cli.call("list_vhosts")
+            {**asdict(vhost), "tags": list(vhost.tags), "protected_from_deletion": vhost.is_protected}
+            for vhost in cli.call(api.ListVhosts())
         ],
     )
 
@@ -31,7 +34,7 @@ def add_vhost(cli: Invocation) -> None:
     """Create a virtual host, or update the given settings of an existing one."""
     name = cli.arguments[0]
     cli.announce(f'Adding vhost "{name}" ...')
-    _set_vhost(cli, name, cli.find("list_vhosts", name) or {})
+    _set_vhost(cli, cli.find_vhost(name) or VHost(name))
 
 
 @commands.add("update_vhost_metadata", _SETTINGS_USAGE)
@@ -39,20 +42,16 @@ def update_vhost_metadata(cli: Invocation) -> None:
     """Update the given settings of a virtual host."""
     name = cli.arguments[0]
     cli.announce(f'Updating metadata of vhost "{name}" ...')
-    if (existing := cli.find("list_vhosts", name)) is None:
+    if (existing := cli.find_vhost(name)) is None:
         raise no_such_vhost(name)
-    _set_vhost(cli, name, existing)
+    _set_vhost(cli, existing)
 
 
-def _set_vhost(cli: Invocation, name: str, existing: Row) -> None:
-    settings: Row = {key: existing[key] for key in ("description", "tags") if key in existing}
-    if "description" in cli.options:
-        settings["description"] = cli.options["description"]
+def _set_vhost(cli: Invocation, existing: VHost) -> None:
+    description, tags = cli.options.get("description", existing.description), list(existing.tags)
     if "tags" in cli.options:
-        settings["tags"] = [tag.strip() for tag in cli.options["tags"].split(",") if tag.strip()]
-    if "default-queue-type" in cli.options:
-        settings["default_queue_type"] = cli.options["default-queue-type"]
-    cli.change("set_vhost", name=name, **settings)
+        tags = [tag.strip() for tag in cli.options["tags"].split(",") if tag.strip()]
+    cli.change(api.SetVhost(existing.name, description, tags, cli.options.get("default-queue-type")))
 
 
 @commands.add("delete_vhost", "<vhost>")
@@ -60,9 +59,9 @@ def delete_vhost(cli: Invocation) -> None:
     """Delete a virtual host with all of its queues and messages."""
     name = cli.arguments[0]
     cli.announce(f'Deleting vhost "{name}" ...')
-    if cli.find("list_vhosts", name) is None:
+    if cli.find_vhost(name) is None:
         raise no_such_vhost(name)
-    cli.change("delete_vhost", name=name)
+    cli.change(api.DeleteVhost(name=name))
 
 
 @commands.add("list_vhost_limits", "[--vhost <vhost>] [--global]")
@@ -70,13 +69,13 @@ def list_vhost_limits(cli: Invocation) -> Table | Message:
     """List the limits of one virtual host or of all."""
     if "global" in cli.options:
         cli.announce("Listing limits for all vhosts ...")
-        vhosts = [vhost for vhost in cli.call("list_vhosts") if vhost["limits"]]
+        vhosts = [vhost for vhost in cli.call(api.ListVhosts()) if vhost.limits]
         return Table(
             ("vhost", "limits"),
-            [{"vhost": vhost["name"], "limits": to_json(vhost["limits"])} for vhost in vhosts],
+            [{"vhost": vhost.name, "limits": to_json(vhost.limits)} for vhost in vhosts],
         )
     cli.announce(f'Listing limits for vhost "{cli.vhost}" ...')
-    limits = cli.require_vhost()["limits"]
+    limits = cli.require_vhost().limits
     return Message(to_json(limits), limits) if limits else Message("", [])
 
 
@@ -96,15 +95,15 @@ def clear_vhost_limits(cli: Invocation) -> None:
 
 
 def _replace_limits(cli: Invocation, limits: Row) -> None:
-    cleared = dict.fromkeys(cli.require_vhost()["limits"])
-    cli.change("set_vhost_limits", vhost=cli.vhost, limits=cleared | limits)
+    cleared = dict.fromkeys(cli.require_vhost().limits)
+    cli.change(api.SetVhostLimits(vhost=cli.vhost, limits=cleared | limits))
 
 
 @commands.add("trace_on", "[--vhost <vhost>]")
 def trace_on(cli: Invocation) -> Message:
     """Turn the firehose tracer on."""
     cli.announce(f'Starting tracing for vhost "{cli.vhost}" ...')
-    cli.change("set_tracing", vhost=cli.vhost, on=True)
+    cli.change(api.SetTracing(vhost=cli.vhost, on=True))
     return Message(f"Trace enabled for vhost {cli.vhost}")
 
 
@@ -112,5 +111,5 @@ def trace_on(cli: Invocation) -> Message:
 def trace_off(cli: Invocation) -> Message:
     """Turn the firehose tracer off."""
     cli.announce(f'Stopping tracing for vhost "{cli.vhost}" ...')
-    cli.change("set_tracing", vhost=cli.vhost, on=False)
+    cli.change(api.SetTracing(vhost=cli.vhost, on=False))
     return Message(f"Trace disabled for vhost {cli.vhost}")

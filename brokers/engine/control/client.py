@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Self
 from brokers.engine import machine_keys, resolver
 from brokers.engine.config import ClusterConfig
 from brokers.engine.control import auth
+from brokers.engine.control.api import READ_TIMEOUT_S, Command, Result, is_retryable
 from brokers.engine.control.protocol import (
     JOIN_SECRET,
     OUTCOME_UNKNOWN,
@@ -35,56 +36,10 @@ from brokers.engine.control.protocol import (
 )
 from brokers.engine.control.text_codes import TextCode, coded_text
 
-CALL_TIMEOUT_S: Final = 5.0
 CONNECT_TIMEOUT_S: Final = 2.0
 """Time limit for connecting and authenticating. A paused node accepts connections but never responds."""
 WATCH_TIMEOUT_S: Final = 5.0
 """A watched node counts as lost after this much silence. Servers send a keepalive every 2 seconds."""
-IDEMPOTENT_METHODS: Final = frozenset(
-    {
-        "ping",
-        *("start_disk_scan", "damage_report", "entry_copies", "salvage_plan"),
-        "linked_hosts",
-        "snapshot",
-        "queue",
-        "queue_at_leader",
-        "definitions",
-        "history",
-        "message",
-        "timeline",
-        "replay_plan",
-        "replay_status",
-        "body",
-        "browse",
-        "browse_count",
-        *("tail", "tail_node", "tail_stop", "tail_stop_node", "tails"),
-        "message_groups",
-        "dead_letter_queues",
-        "dead_letter_groups",
-        "count_returned",
-        "archive_topology",
-        "allows_remote_guest",
-        "authenticate",
-        "describe_login",
-        "overview",
-        "node_details",
-        "node_log",
-        "local_node_log",
-        "traffic",
-        "publishers",
-        "sync_queues",
-    }
-)
-"""Methods that are retried on another node after a failure. Retrying any other could execute it twice."""
-READ_ONLY_METHODS: Final = (IDEMPOTENT_METHODS - {"start_disk_scan", "salvage_plan"}) | {
-    *("cluster_info", "digest", "node_usage", "drain_status", "balance", "reports", "waiting", "trace"),
-    *("list_users", "list_permissions", "list_topic_permissions", "list_vhosts", "list_definitions"),
-    *("policies", "queue_settings", "exchange", "find_exchanges", "find_bindings", "check_vhost"),
-    *("list_exchanges", "list_bindings", "list_connections", "list_channels", "list_consumers"),
-    *("client", "client_details", "client_acts", "console_host"),
-    *("backup_delayed", "backup_open", "backup_end", "backup_hold", "backup_read"),
-}
-"""Methods that a replaced console may still call. Every other method, including a new one, is fenced."""
 
 
 class Endpoint(NamedTuple):
@@ -167,7 +122,7 @@ def no_response_error(method: str, failures: list[NodeUnreachable]) -> ControlEr
     error_type = (
         CallTimeoutError if any(isinstance(failure, NodeTimeout) for failure in failures) else ControlError
     )
-    if failures[-1].sent and method not in IDEMPOTENT_METHODS:
+    if failures[-1].sent and not is_retryable(method):
         return error_type(
             OUTCOME_UNKNOWN, coded_text(TextCode.NO_RESPONSE, method=repr(method), reason=reasons)
         )
@@ -220,17 +175,32 @@ class ControlClient:
         context.verify_mode = CERT_NONE
         return cls([endpoint], secret, context, invitation)
 
+    def send(
+        self,
+        command: Command[Result],
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+        skip_unavailable: bool = False,
+    ) -> Result:
+        """Run ``command`` and return its validated result. See ``call`` for the options and errors."""
+        params, timeout = command.to_params(), timeout or command.timeout_s
+        return command.parse_result(
+            self.call(command.method, params, node=node, timeout=timeout, skip_unavailable=skip_unavailable)
+        )
+
     def call(
         self,
         method: str,
         params: dict[str, Any] | None = None,
         *,
         node: str | None = None,
-        timeout: float = CALL_TIMEOUT_S,
+        timeout: float = READ_TIMEOUT_S,
         skip_unavailable: bool = False,
     ) -> Any:
         """Call ``method`` on ``node``, or on the first node that responds within ``timeout`` seconds.
 
+        The parameters and the result are plain JSON.
         With ``skip_unavailable``, a node that responds with ``unavailable`` counts as one that does not respond.
 
         Raises:
@@ -243,7 +213,7 @@ class ControlClient:
                 result = self._call(endpoint, method, params or {}, timeout)
             except NodeUnreachable as failure:
                 failures.append(failure)
-                if failure.sent and method not in IDEMPOTENT_METHODS:
+                if failure.sent and not is_retryable(method):
                     break
             except ControlError as error:
                 if not (skip_unavailable and error.code == UNAVAILABLE):
@@ -473,14 +443,16 @@ async def _open_session_at(
     return stream
 
 
-async def call_once(
-    endpoint: Endpoint, secret: bytes, tls: SSLContext | None, method: str, params: dict[str, Any]
-) -> Any:
-    """Call ``method`` on one node from an event loop. Raise its ``ControlError``, or ``NodeUnreachable``."""
+async def send_once(
+    endpoint: Endpoint, secret: bytes, tls: SSLContext | None, command: Command[Result]
+) -> Result:
+    """Run ``command`` on one node from an event loop. Raise its ``ControlError``, or ``NodeUnreachable``."""
     stream = await _open_session(endpoint, secret, tls)
     try:
-        async with asyncio.timeout(CALL_TIMEOUT_S):
-            await stream.write({"v": VERSION, "id": 1, "method": method, "params": params})
+        async with asyncio.timeout(command.timeout_s):
+            await stream.write(
+                {"v": VERSION, "id": 1, "method": command.method, "params": command.to_params()}
+            )
             message = await stream.read()
     except (EOFError, OSError) as error:
         raise NodeUnreachable(endpoint, describe_error(error), sent=True) from error
@@ -488,7 +460,7 @@ async def call_once(
         await stream.close()
     if "error" in message:
         raise ControlError.from_wire(message["error"])
-    return message.get("result")
+    return command.parse_result(message.get("result"))
 
 
 async def _watch_node(

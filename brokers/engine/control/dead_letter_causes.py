@@ -7,13 +7,12 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from brokers.content_encoding import ContentEncoding, DecompressionError
 from brokers.engine.control.celery_tasks import task_name
 from brokers.engine.control.error_headers import recorded_failure
-from brokers.engine.control.message_rows import Bucket, DeadLetterGroup
-from brokers.engine.control.rows import Row, row_of
+from brokers.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterSummary
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
 
@@ -195,7 +194,7 @@ HISTOGRAM_BUCKETS = 48
 """Number of buckets in the histogram of dead-letter arrival times."""
 
 
-def group_by_cause(labels: Mapping[int, tuple[Cause, int]]) -> dict[str, Any]:
+def group_by_cause(labels: Mapping[int, tuple[Cause, int]], messages: int, end: int) -> DeadLetterSummary:
     """Group dead letters by cause, largest group first, and add a histogram of arrival times.
 
     ``labels`` maps each message's queue position to its cause and its arrival time in ms (0 if unknown).
@@ -208,27 +207,22 @@ def group_by_cause(labels: Mapping[int, tuple[Cause, int]]) -> dict[str, Any]:
         if cause not in first or stamp < first[cause][1]:
             first[cause] = (position, stamp)
         newest[cause] = max(newest.get(cause, 0), stamp)
-    rows = [
-        row_of(
-            DeadLetterGroup,
+    groups = tuple(
+        DeadLetterGroup(
             id=cause.identity,
             **cause._asdict(),
             count=count,
             position=first[cause][0],
-            oldest=first[cause][1] / 1000,
-            newest=newest[cause] / 1000,
+            oldest=first[cause][1] / 1000 or None,
+            newest=newest[cause] / 1000 or None,
         )
         for cause, count in counts.most_common(MAX_GROUPS)
-    ]
-    return {
-        "groups": rows,
-        "group_count": len(counts),
-        "counted": len(labels),
-        "over_time": list(_histogram([stamp for _, stamp in labels.values() if stamp])),
-    }
+    )
+    over_time = tuple(_histogram([stamp for _, stamp in labels.values() if stamp]))
+    return DeadLetterSummary(groups, len(counts), len(labels), messages, end, over_time)
 
 
-def _histogram(stamps: list[int]) -> Iterator[Row]:
+def _histogram(stamps: list[int]) -> Iterator[Bucket]:
     if not stamps:
         return
     oldest, newest = min(stamps), max(stamps)
@@ -236,4 +230,4 @@ def _histogram(stamps: list[int]) -> Iterator[Row]:
     counts = Counter(int((stamp - oldest) / width) for stamp in stamps)
     for bucket in range(max(counts) + 1):
         at = (oldest + bucket * width) / 1000
-        yield row_of(Bucket, at=at, seconds=width / 1000, count=counts[bucket])
+        yield Bucket(at=at, seconds=width / 1000, count=counts[bucket])

@@ -210,3 +210,15 @@ class RoutingResult:
     def is_random(self) -> bool:
         """True if an exchange chooses among the ``reached`` queues, so that not all of them get the message."""
         return any(step.via == "random" for step in self.steps)
+
+
+@dataclass(frozen=True, slots=True)
+class EffectiveSettings:
+    """A queue's effective policies and settings, with their origins."""
+
+    policy: Policy | None
+    operator_policy: Policy | None
+    candidates: tuple[PolicyCandidate, ...]
+    """The matching policies by priority, the effective one first. ``operator_candidates`` has the same order."""
+    operator_candidates: tuple[PolicyCandidate, ...]
+    settings: tuple[Setting, ...]

@@ -1,4 +1,4 @@
-"""The result types of the control API for paused, rate-limited and circuit-breaking queues."""
+"""The result types of the control API for paused, rate-limited and circuit-breaking queues, and message groups."""
 
 from __future__ import annotations
 
@@ -52,3 +52,31 @@ class DeliveryGate:
     def is_stopped(self) -> bool:
         """True if the queue delivers nothing, except probes."""
         return self.paused is not None or self.is_breaker_open
+
+
+@dataclass(frozen=True, slots=True)
+class MessageGroup:
+    """A message group. The fields from ``position`` on describe its first message."""
+
+    name: str
+    messages: int
+    position: int
+    state: Literal["ready", "unacked", "delayed"]
+    age: float
+    """Seconds since the message was published."""
+    requeues: int
+
+
+@dataclass(frozen=True, slots=True)
+class MessageGroups:
+    """The most notable message groups of a queue."""
+
+    header: str | None = None
+    """The header that names a message's group, or None if the queue has no groups."""
+    examined: int = 0
+    is_complete: bool = True
+    """False if the counts cover only the first ``examined`` messages."""
+    ungrouped: int = 0
+    largest: tuple[MessageGroup, ...] = ()
+    blocked: tuple[MessageGroup, ...] = ()
+    """The groups whose messages wait behind one that is unacked or delayed, oldest first."""

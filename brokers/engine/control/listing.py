@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass, fields
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Annotated, Any, Final, Generic, TypeVar
 
-from brokers.engine.control.protocol import bad_params
+from msgspec import Meta
+
 from brokers.engine.core.messages.search import Term
 
 Row = TypeVar("Row")
-"""A row of the control API, or a dataclass."""
 
 MAX_PAGE_SIZE: Final = 1000
 """Larger requests are capped at this many rows."""
@@ -34,26 +34,33 @@ class Query:
     queue: str = ""
     sort: str = ""
     descending: bool = False
-    first: int = 0
-    count: int = 50
+    first: Annotated[int, Meta(ge=0)] = 0
+    count: Annotated[int, Meta(ge=0)] = 50
 
-    def as_params(self) -> dict[str, Any]:
-        """Return the query as control API parameters."""
-        return asdict(self)
 
-    @classmethod
-    def from_params(cls, params: Mapping[str, Any]) -> Query:
-        """Parse the result of ``as_params``, with defaults for omitted fields. May raise ``ControlError``."""
-        values: dict[str, Any] = {}
-        for field in fields(cls):
-            value = params.get(field.name, field.default)
-            if type(value) is not type(field.default) or (isinstance(value, int) and value < 0):
-                raise bad_params(
-                    f"invalid value {value!r:.100} for the list query parameter {field.name!r}: wrong "
-                    "type or negative number"
-                )
-            values[field.name] = value
-        return cls(**values)
+ALL: Final = Query(count=MAX_PAGE_SIZE)
+
+
+@dataclass(frozen=True, slots=True)
+class Listing(Generic[Row]):
+    """One page of ``rows``, out of ``total`` that match the query.
+
+    ``silent`` names the nodes that did not respond in time, whose rows are missing.
+    """
+
+    rows: Sequence[Row] = ()
+    total: int = 0
+    silent: Sequence[str] = ()
+
+
+def all_rows(fetch: Callable[[Query], Listing[Row]], query: Query = ALL) -> list[Row]:
+    """Return the rows of all pages of a listing."""
+    rows: list[Row] = []
+    while True:
+        page = fetch(replace(query, first=len(rows)))
+        rows += page.rows
+        if not page.rows or len(rows) >= page.total:
+            return rows
 
 
 def select(
@@ -74,12 +81,13 @@ def select(
     return matching[query.first : query.first + min(query.count, MAX_PAGE_SIZE)], len(matching)
 
 
-def _get(row: Any, name: str) -> object:
-    return row.get(name) if isinstance(row, dict) else getattr(row, name, None)
+def _get(row: object, name: str) -> object:
+    return getattr(row, name, None)
 
 
 def _values(row: Any) -> list[object]:
-    return [*row.values()] if isinstance(row, dict) else [getattr(row, field.name) for field in fields(row)]
+    # The state of a consumer is a property.
+    return [getattr(row, field.name) for field in fields(row)] + [_get(row, "state")]
 
 
 def search_matcher(search: str) -> Callable[[Iterable[object]], bool]:

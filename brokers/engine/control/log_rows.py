@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal, Self
-
-from brokers.engine.control.rows import parse_row
+from typing import Final, Literal
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 MAX_ENTRIES: Final = 200
@@ -87,13 +84,3 @@ class NodeLog:
     """When the supervisor started the current process, or None if it has recorded that process's exit."""
     is_copy: bool = False
     """True if the node's machine is unreachable, and the entries are those that it sent after ``last_exit``."""
-
-    @classmethod
-    def parse(cls, row: Mapping[str, Any]) -> Self:
-        """Build the page from its JSON form."""
-        return parse_row(
-            cls,
-            row,
-            entries=tuple(parse_row(LogEntry, entry) for entry in row["entries"]),
-            last_exit=parse_row(NodeExit, row["last_exit"]) if row["last_exit"] else None,
-        )

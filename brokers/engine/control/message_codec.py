@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Literal
 
 from brokers.engine.control.message_rows import Message
-from brokers.engine.control.params import Params, arguments, as_bad_params, text
-from brokers.engine.control.protocol import bad_params
+from brokers.engine.control.protocol import as_bad_params, bad_params
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.properties import HEADERS, BasicProperties, decode_properties, property_offset
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.amqp.table import Timestamp, decode_table, encode_table
-from brokers.engine.core.messages.table_values import arguments_to_json, to_json
+from brokers.engine.core.messages.search import MessageSearch
+from brokers.engine.core.messages.table_values import arguments_from_json, arguments_to_json, to_json
 from brokers.engine.core.metadata.handlers.names import check_properties
 
 
@@ -59,18 +60,32 @@ def _sanitize(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
-def parse_payload(params: Params) -> bytes:
-    """Decode ``payload`` according to ``payload_encoding``, or raise ControlError ``bad-params``."""
-    payload, encoding = text(params, "payload"), text(params, "payload_encoding", "string")
+def parse_search(expression: str) -> MessageSearch:
+    """Parse a search expression, or raise ControlError ``bad-params``. An empty one matches all messages."""
+    with as_bad_params():
+        return MessageSearch.parse(expression)
+
+
+def parse_table(value: object, name: str) -> dict[str, object]:
+    """Parse the JSON form of an AMQP field table (see ``table_values``), or raise ControlError ``bad-params``."""
+    with as_bad_params(f"{name!r} is not a valid AMQP field table: "):
+        decoded = arguments_from_json(value)
+        encode_table(decoded)
+    return decoded
+
+
+def parse_payload(payload: str, encoding: str) -> bytes:
+    """Decode ``payload``, or raise ControlError ``bad-params``."""
     if encoding == "string":
-        return payload.encode("utf-8", "surrogateescape")
+        with as_bad_params("'payload' is not a valid Unicode string: "):
+            return payload.encode("utf-8", "surrogateescape")
     if encoding != "base64":
         raise bad_params(f"'payload_encoding' must be string or base64, not {encoding!r}")
     with as_bad_params("'payload' is not valid base64: "):
         return base64.b64decode(payload, validate=True)
 
 
-def parse_properties(raw: dict[str, object]) -> BasicProperties:
+def parse_properties(raw: Mapping[str, object]) -> BasicProperties:
     """Convert JSON to message properties, or raise ControlError ``bad-params``."""
     types: dict[str, type] = dict.fromkeys((field.name for field in fields(BasicProperties)), str)
     types.update(headers=dict, delivery_mode=int, priority=int, timestamp=int)
@@ -79,7 +94,7 @@ def parse_properties(raw: dict[str, object]) -> BasicProperties:
         expected_type = types.get(name)
         if expected_type is None or not isinstance(value, expected_type) or isinstance(value, bool):
             raise bad_params(f"invalid value {value!r:.200} for the AMQP message property {name!r}")
-        values[name] = arguments(raw, name) if name == "headers" else value
+        values[name] = parse_table(value, name) if name == "headers" else value
     if "timestamp" in values:
         values["timestamp"] = Timestamp(values["timestamp"])
     properties = BasicProperties(**values)

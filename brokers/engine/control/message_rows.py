@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal, TypedDict
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypedDict
 
 
 class Recipient(TypedDict, total=False):
@@ -123,6 +123,25 @@ class Bucket:
 
 
 @dataclass(frozen=True, slots=True)
+class DeadLetterSummary:
+    """The most common dead-letter causes in a queue, computed from its ``counted`` oldest messages.
+
+    ``end`` is the queue offset of the next message to arrive.
+    """
+
+    groups: tuple[DeadLetterGroup, ...]
+    group_count: int
+    counted: int
+    messages: int
+    end: int
+    over_time: tuple[Bucket, ...]
+    unreadable_reason: str = ""
+    """Why the messages cannot be read or selected, or an empty string if they can."""
+    remedy_policy: Mapping[str, Any] = field(default_factory=dict)
+    """The policy keys that would make the messages readable. Empty if no policy helps."""
+
+
+@dataclass(frozen=True, slots=True)
 class TimelineBucket:
     """A time range of a queue's history, in which the messages at positions [first, end) were published.
 
@@ -164,3 +183,4 @@ class Replay:
     error: str
     unreadable: int = 0
     """Messages that RabbitMQ could not deliver over AMQP 0-9-1. They may or may not match the selection."""
+    id: str = ""

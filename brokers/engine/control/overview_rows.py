@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,8 +24,7 @@ class NodeDetails:
     """The properties of a node that rarely change, and are therefore not part of its periodic reports."""
 
     node: str
-    listeners: Sequence[Mapping[str, Any]]
-    """``Listener`` rows."""
+    listeners: Sequence[Listener]
     connections_limit: int
     processors: int
     data_dir: str
@@ -39,9 +37,9 @@ class Traffic:
     """The client counters of one node since it started. Each counter is ``[total, rate per second]``."""
 
     node: str
-    churn: Mapping[str, Sequence[float]]
+    churn: Mapping[str, tuple[int, float]]
     """The opened and closed connections and channels, and the declared, created and deleted queues."""
-    vhosts: Mapping[str, Mapping[str, Sequence[float]]]
+    vhosts: Mapping[str, Mapping[str, tuple[int, float]]]
     """The message and byte counters of each virtual host that has had clients, named as in ``Node.totals``."""
     clients: Mapping[str, Mapping[str, int]]
     """The current numbers of ``connections``, ``channels`` and ``consumers`` in each virtual host."""

@@ -26,11 +26,19 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
+
+import msgspec
 
 from brokers.engine import machine_keys
 from brokers.engine.control.text_codes import code_fields, with_code
+
+T = TypeVar("T")
+Params = dict[str, Any]
 
 VERSION: Final = 1
 MAX_LINE_BYTES: Final = 64 * 1024 * 1024
@@ -108,6 +116,41 @@ timed_out = partial(ControlError, TIMEOUT)
 too_busy = partial(ControlError, BUSY)
 unavailable = partial(ControlError, UNAVAILABLE)
 outcome_unknown = partial(ControlError, OUTCOME_UNKNOWN)
+
+
+@contextmanager
+def as_bad_params(prefix: str = "") -> Iterator[None]:
+    """Convert a ``ValueError`` in the block to ControlError ``bad-params``, starting with ``prefix``."""
+    try:
+        yield
+    except ValueError as error:
+        raise bad_params(f"{prefix}{error}") from error
+
+
+def validate(data: object, kind: type[T], name: str = "") -> T:
+    """Convert JSON data, which may have a ``name``, to the type ``kind``. Raises ControlError ``bad-params``.
+
+    Unknown fields are ignored, so that the other side may run another release.
+    """
+    try:
+        return msgspec.convert(data, kind, builtin_types=(bytes,))
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        # Show only the invalid field, because another one may hold a password.
+        if (field := re.search(r" - at `\$\.(\w+)[^`]*`$", str(error))) and isinstance(data, Mapping):
+            name, data = field[1], data.get(field[1])
+        subject = f"invalid value {data!r:.200} for {name!r}" if name else "invalid parameters"
+        raise bad_params(f"{subject}: {error!s:.200}") from None
+
+
+def to_builtins(value: object) -> Any:
+    """Convert commands and rows to the dicts and lists that ``encode`` accepts."""
+    return msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=_to_str)
+
+
+def _to_str(value: object) -> str:
+    if not isinstance(value, str):  # Subclasses, such as ``CodedText``, arrive here.
+        raise TypeError(f"a control message cannot contain {type(value).__name__} objects")
+    return str.__str__(value)
 
 
 def encode(message: dict[str, Any]) -> bytes:

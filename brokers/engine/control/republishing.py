@@ -9,8 +9,7 @@ from typing import Any
 from brokers.engine.control.dead_letter_causes import cause_of
 from brokers.engine.control.message_codec import message_to_json, parse_payload, parse_properties
 from brokers.engine.control.message_rows import Message
-from brokers.engine.control.params import table
-from brokers.engine.control.protocol import bad_params, conflict
+from brokers.engine.control.protocol import bad_params, conflict, validate
 from brokers.engine.core.amqp.properties import HEADERS, decode_properties, encode_header, property_offset
 from brokers.engine.core.amqp.table import encode_field
 from brokers.engine.core.amqp.table_edit import encode_edited_table
@@ -72,8 +71,10 @@ def apply_edit(edit: Mapping[str, Any], header: bytes, body: bytes) -> tuple[byt
     if the edit is invalid.
     """
     if edit.get("payload") is not None:
-        body = parse_payload(dict(edit))
-    properties = parse_properties(table(dict(edit), "properties", {}))
+        body = parse_payload(
+            validate(edit["payload"], str, "payload"), edit.get("payload_encoding", "string")
+        )
+    properties = parse_properties(validate(edit.get("properties", {}), dict[str, object], "properties"))
     headers = decode_properties(header).headers or {}
     deaths = {name: value for name, value in headers.items() if name.startswith(_DEATH_HEADER_PREFIXES)}
     edited_headers = {

@@ -1,8 +1,8 @@
 """The result types ("rows") of the control API for nodes, queues and clients.
 
-On the wire, a row is a JSON object with the field names of its dataclass. Nodes report thousands of rows, so they
-build the dicts directly with ``row_of``, which mypy checks against the dataclass. Clients convert them with
-``parse_row``.
+On the wire, a row is a JSON object with the field names of its dataclass. The cluster view compares and forwards
+thousands of nodes and queues, so it keeps them in that form (``Row``). Nodes build them with ``row_of``, which mypy
+checks against the dataclass, and clients convert those that they need with ``parse_row``.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, ParamSpec, Self, TypeVar
+
+import msgspec
 
 from brokers.engine.control.gate_rows import DeliveryGate
 
@@ -49,6 +51,7 @@ ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
 ConnectionState = Literal["running", "blocked", "flow", "closing"]
 """``blocked``: publishing is paused by a resource alarm. ``flow``: it is briefly throttled by flow control."""
 QueueAction = Literal["declared", "deleted", "purged", "consumes", "left"]
+"""``left`` means that the client stopped consuming."""
 ChangeAction = Literal["declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"]
 ChangedResource = Literal[
     "queue",
@@ -69,7 +72,6 @@ ChangedResource = Literal[
     "definitions",
     "method",
 ]
-"""``left`` means that the client stopped consuming."""
 
 AMQP_0_9_1: Final = "AMQP 0-9-1"
 
@@ -85,16 +87,12 @@ def row_of(kind: Callable[P, object], /, *args: P.args, **fields: P.kwargs) -> R
     return fields
 
 
-def parse_row(kind: type[Record], row: Mapping[str, Any], /, **overrides: Any) -> Record:
-    """Build the dataclass ``kind`` from ``row``, converting lists to tuples.
+def parse_row(kind: type[Record], row: Mapping[str, Any]) -> Record:
+    """Build the dataclass ``kind`` from ``row``. Raises ``ValueError``.
 
     Missing fields get their defaults and unknown fields are ignored, so the node may run another release.
     """
-    names: tuple[str, ...] = kind.__match_args__  # type: ignore[attr-defined]  # all dataclasses have it
-    values = {
-        name: tuple(value) if type(value := row[name]) is list else value for name in names if name in row
-    }
-    return kind(**{**values, **overrides})
+    return msgspec.convert(row, kind)
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,15 +327,10 @@ class Queue:
     @classmethod
     def from_row(cls, row: Row) -> Self:
         """Build a ``Queue`` from its control API representation (see ``queue_row``)."""
-        rates, last = row["rates"], row["last_failover"]
-        return parse_row(
-            cls,
-            row,
-            replicas=tuple(parse_row(Replica, replica) for replica in row["replicas"]),
-            gate=parse_row(DeliveryGate, gate) if (gate := row.get("gate")) else None,
-            last_failover=last and parse_row(LeaderChange, last, source=last["from"], target=last["to"]),
-            **{field: rates[name] for name, field in RATES.items() if name in rates},
-        )
+        rates = {RATES[name]: rate for name, rate in row["rates"].items() if name in RATES}
+        if last := row["last_failover"]:
+            last = {**last, "source": last["from"], "target": last["to"]}
+        return parse_row(cls, {**row, **rates, "last_failover": last})
 
 
 @dataclass(frozen=True, slots=True)
@@ -487,6 +480,15 @@ class Consumer:
             deliver_rate=self.deliver_rate,
             busy=self.oldest_age,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """A connection with its channels and consumers."""
+
+    connection: Connection
+    channels: tuple[Channel, ...]
+    consumers: tuple[Consumer, ...]
 
 
 @dataclass(frozen=True, slots=True)

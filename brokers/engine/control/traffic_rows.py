@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 EXCHANGE_STATISTICS: Final = (
     *("published", "published_out", "dropped", "returned"),
     *("publish_rate", "publish_out_rate", "drop_rate", "return_rate"),
 )
-"""The statistics among the fields of ``Exchange``.
+"""The statistics among the fields of ``Exchange``."""
+ExchangeTraffic = tuple[str, str, int, int, int, int, float, float, float, float]
+"""The virtual host and the name of an exchange, and its ``EXCHANGE_STATISTICS``."""
 
-A row of ``exchange_traffic_here`` is a list of the virtual host, the exchange's name and these values.
-"""
+
+def exchange_statistics(values: Iterable[float]) -> dict[str, Any]:
+    """Return the values of the ``EXCHANGE_STATISTICS`` as fields of ``Exchange``."""
+    return dict(zip(EXCHANGE_STATISTICS, values, strict=True))
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,15 +6,15 @@ import asyncio
 import json
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from brokers.engine import __version__
-from brokers.engine.control import protocol
-from brokers.engine.control.params import Params, flag
+from brokers.engine.control import api, protocol
 from brokers.engine.control.protocol import ControlError, conflict, not_found
+from brokers.engine.control.rows import Row
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.raft.types import ChangeRefused
 from brokers.engine.management.api_changes import RecordedCalls
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.management.cluster_view import ClusterRows
 from brokers.engine.management.exchange_traffic import TrafficApi
 from brokers.engine.management.nodes import NodesApi
@@ -22,20 +22,11 @@ from brokers.engine.node.cluster.draining import Draining
 from brokers.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_KEY, Machines
 from brokers.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
 from brokers.engine.node.cluster.peers import JSON
-from brokers.engine.node.cluster.rpc import (
-    LeaderApi,
-    LeaderQueue,
-    LeaderRouter,
-    at_leader,
-    queue_from_params,
-)
+from brokers.engine.node.cluster.rpc import queue_of
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.tls import RELOAD_INTERVAL_S
 from brokers.engine.node.queues.scrub import Scrub, digest
 from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
-
-if TYPE_CHECKING:
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
-    from brokers.engine.node.listeners.client_activity import ClientActivity
 
 TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
@@ -44,14 +35,13 @@ RESTART_DELAY_S = 1.0
 _log = logging.getLogger(__name__)
 
 
-class NodeApi(LeaderApi):
+class NodeApi(ManagementApi):
     """Implements ``ControlApi`` and the general methods, and runs the node's background maintenance."""
 
     def __init__(
         self,
         cluster: ClusterLayer,
         messaging: MessagingLayer,
-        router: LeaderRouter,
         machines: Machines,
         draining: Draining,
         view: ClusterRows,
@@ -59,22 +49,13 @@ class NodeApi(LeaderApi):
         scrub: Scrub,
         surplus: SurplusReplicas,
         shutdown: Callable[[], None],
-        activity: ClientActivity,
         traffic: TrafficApi,
     ) -> None:
-        super().__init__(cluster.metadata, router)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._peers = cluster.peers
-        self._replication = cluster.replication
-        self._calls = cluster.calls
-        self._queues = messaging.queues
+        super().__init__(cluster, messaging)
         self._machines = machines
-        self._listener_config = messaging.listener_config
         self._draining = draining
         self.view = view
-        self.call = RecordedCalls(cluster.metadata, cluster.calls, activity).call
+        self.call = RecordedCalls(self._metadata, self._calls, self._broker.activity).call
         self.watch = view.watch
         self._nodes = nodes
         self._scrub = scrub
@@ -95,10 +76,10 @@ class NodeApi(LeaderApi):
 
     # -- methods --------------------------------------------------------------------------------------
 
-    async def do_ping(self, params: Params) -> object:
+    async def do_ping(self, command: api.Ping) -> api.Pong:
         return {"node": self._local.me.name, "version": __version__}
 
-    async def do_cluster_info(self, params: Params) -> object:
+    async def do_cluster_info(self, command: api.GetClusterInfo) -> api.ClusterInfo:
         live_nodes = self._directory.live_nodes()
         return {
             "id": self._state.cluster,
@@ -106,38 +87,36 @@ class NodeApi(LeaderApi):
             "nodes": {node.name: node.id in live_nodes for node in self._state.nodes.values()},
         }
 
-    async def do_snapshot(self, params: Params) -> object:
+    async def do_snapshot(self, command: api.GetSnapshot) -> api.Snapshot:
         self.view.refresh()
-        snapshot = self.view.snapshot()
-        return snapshot if flag(params, "queues", True) else {**snapshot, "queues": []}
+        return self.view.snapshot() if command.queues else {**self.view.status(), "queues": []}
 
-    async def do_queue(self, params: Params) -> object:
-        info = queue_from_params(self._state, params)
+    async def do_queue(self, command: api.GetQueue) -> Row:
+        info = queue_of(self._state, command)
         self.view.refresh([info.group])
-        return self.view.queue(info.vhost, info.name)
+        return self.view.row_of_queue(info)
 
-    @at_leader
-    async def do_queue_at_leader(self, params: Params, queue: LeaderQueue) -> object:
+    async def do_queue_at_leader(self, command: api.GetQueueAtLeader, queue: LeaderQueue) -> Row:
         self.view.refresh_queue(queue.info.group)
-        return self.view.queue(queue.info.vhost, queue.info.name)
+        return self.view.row_of_queue(queue.info)
 
-    async def do_sync_queues(self, params: Params) -> object:
+    async def do_sync_queues(self, command: api.SyncQueues) -> api.Synced:
         return {"sequence": await self.view.sync_queues()}
 
-    async def do_digest(self, params: Params) -> object:
-        info = queue_from_params(self._state, params)
+    async def do_digest(self, command: api.GetDigest) -> Row:
+        info = queue_of(self._state, command)
         replica = self._queues.replicas.get(info.group)
         if replica is None:
             raise not_found(f"{self._local.me.name} has no replica of {info.name!r}")
         return digest(replica)
 
-    async def do_shutdown(self, params: Params) -> object:
+    async def do_shutdown(self, command: api.Shutdown) -> None:
         self._shutdown()
-        return {}
 
-    @at_leader
-    async def do_transfer_leadership(self, params: Params, queue: LeaderQueue) -> object:
-        info, target = queue.info, params.get("target")
+    async def do_transfer_leadership(
+        self, command: api.TransferLeadership, queue: LeaderQueue
+    ) -> api.Transferred:
+        info, target = queue.info, command.target
         if not info.replicas:
             raise conflict(f"queue {info.name!r} is transient and has no replicas")
         status = self._replication.multi.status(info.group)
@@ -159,7 +138,7 @@ class NodeApi(LeaderApi):
                 f"the replica on {target} is fenced (it stopped applying entries) after an error; see the "
                 "log of that node"
             )
-        if params.get("if_caught_up") is True and best.lag > MAX_CAUGHT_UP_LAG:
+        if command.if_caught_up and best.lag > MAX_CAUGHT_UP_LAG:
             raise conflict(coded_text(TextCode.TRANSFER_TARGET_LAGGING, node=target, lag=best.lag))
         elected: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
 

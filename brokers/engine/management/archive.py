@@ -11,20 +11,19 @@ import base64
 import zlib
 from typing import TYPE_CHECKING
 
-from brokers.engine.control.params import Params, number
+from brokers.engine.control import api
 from brokers.engine.control.protocol import bad_params, conflict, not_found
 from brokers.engine.core.messages.blocks import encode_entry
 from brokers.engine.core.queue.salvage import is_tombstone
 from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.management.backup import HOLD_DURATION_S, MAX_CHUNK_BYTES, catch_up
+from brokers.engine.management.backup import HOLD_DURATION_S, catch_up
+from brokers.engine.management.base import ManagementApi
 from brokers.engine.management.definitions import export
-from brokers.engine.node.cluster.rpc import Api
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.queues.replicas import QueueReplica
 
 if TYPE_CHECKING:
     from brokers.engine.node.cluster.snapshots import Snapshots
-    from brokers.engine.node.layers import ClusterLayer
-    from brokers.engine.node.queues.manager import Queues
 
 RETAIN_UNREAD_S = 600.0
 """How long unread entries are retained after the archiver's last call."""
@@ -32,29 +31,16 @@ MAX_STATE_BYTES = 40 << 20
 """Maximum size of a compressed state, so that it fits into one line of the control protocol."""
 
 
-class ArchiveApi(Api):
+class ArchiveApi(ManagementApi):
     """The control API methods through which the log archiver reads Raft logs and base snapshots."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, snapshots: Snapshots) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._replication = cluster.replication
-        self._queues = queues
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, snapshots: Snapshots) -> None:
+        super().__init__(cluster, messaging)
         self._snapshots = snapshots
 
-    async def do_archive_heads(self, params: Params) -> object:
-        """Return ``heads``: ``[[group, term, applied index, checksum], ...]`` for the groups that this node leads.
-
-        ``terms`` is ``[[group, term], ...]`` for all of its replicas, from which the archiver recognizes a deposed
-        leader.
-
-        The parameter ``read`` is the archiver's progress as a flat list ``[group, index, ...]``; later entries
-        are retained. A changed ``boot`` (the boot ID) means that this node has restarted and lost that progress.
-        """
-        read = params.get("read", [])
-        if not isinstance(read, list) or len(read) % 2 or not all(isinstance(item, int) for item in read):
+    async def do_archive_heads(self, command: api.ArchiveHeads) -> api.Heads:
+        read = command.read
+        if len(read) % 2:
             raise bad_params(
                 "'read' (the archiver's progress) must be a flat list of Raft group and log index pairs, "
                 f"not {read!r:.200}"
@@ -74,31 +60,25 @@ class ArchiveApi(Api):
             status = multi.status(METADATA_GROUP)
             heads.append((METADATA_GROUP, status.term, status.applied, 0))
         return {
-            "node": self._local.me.name,
             "boot": str(self._local.boot),
             "heads": heads,
             "terms": multi.terms(),
         }
 
-    async def do_archive_topology(self, params: Params) -> object:
-        """Return the cluster's nodes, replicated queues and definitions.
-
-        ``queues`` is ``[[group, vhost, name, arguments, nodes, delayed], ...]`` and includes the internal
-        queues of delayed exchanges.
-        """
+    async def do_archive_topology(self, command: api.ArchiveTopology) -> api.ArchivedTopology:
         index = self._replication.multi.status(METADATA_GROUP).applied
         state = self._state
         definitions = export(state)
         arguments = {(row["vhost"], row["name"]): row["arguments"] for row in definitions["queues"]}
-        queues = [
-            [
+        queues: list[tuple[int, str, str, api.Table, list[str], bool]] = [
+            (
                 info.group,
                 info.vhost,
                 info.name,
                 {} if delayed else arguments[info.vhost, info.name],
                 self._node_names(info.replicas),
                 delayed,
-            ]
+            )
             for vhost in state.application_vhosts()
             for delayed, table in ((False, vhost.queues), (True, vhost.delay_queues))
             for info in table.values()
@@ -112,17 +92,9 @@ class ArchiveApi(Api):
             "queues": queues,
         }
 
-    async def do_archive_read(self, params: Params) -> object:
-        """Read entries ``first`` to ``last`` of a group's log, skipping ``skip`` bytes of the first.
-
-        Return ``data`` (base64) and the cursor for the next call: ``at`` (an index, greater than ``last`` at
-        the end) and ``skip``. Raise ``not-found``, naming the first available index, if ``first`` was
-        compacted. An entry that disk damage has destroyed is ``not-found`` too.
-        """
-        group = number(params, "group", low=1)
-        first, last = number(params, "first", low=1), number(params, "last", low=0)
-        skip = number(params, "skip", 0, low=0)
-        limit = min(number(params, "max_bytes", MAX_CHUNK_BYTES, low=1), MAX_CHUNK_BYTES)
+    async def do_archive_read(self, command: api.ArchiveRead) -> api.ArchiveChunk:
+        group, first, last, skip = command.group, command.first, command.last, command.skip
+        limit = min(command.max_bytes, api.MAX_CHUNK_BYTES)
         replica = self._replica(group)
         await catch_up(self._local.me.name, lambda: replica.state.applied >= last)
         self._replica(group)  # The queue may have been deleted in the meantime.
@@ -153,15 +125,10 @@ class ArchiveApi(Api):
                     break
         return _read_result(parts, at, 0)
 
-    async def do_archive_open(self, params: Params) -> object:
-        """Return a base snapshot: the zlib-compressed state of the queue ``group`` at log ``index`` or later.
-
-        The messages that are in the queue at that point stay readable on this node for ``HOLD_DURATION_S``.
-        """
-        group = number(params, "group", low=1)
+    async def do_archive_open(self, command: api.ArchiveOpen) -> api.BaseSnapshot:
+        group = command.group
         replica = self._replica(group)
-        index = number(params, "index", 0, low=0)
-        await catch_up(self._local.me.name, lambda: replica.state.applied >= index)
+        await catch_up(self._local.me.name, lambda: replica.state.applied >= command.index)
         state = self._replica(group).state  # Catching up may have fenced the replica.
         # Hold before dumping: the state is useless to the archiver if its messages are no longer retained.
         replica.hold(state.settled.floor, self._scheduler.now() + HOLD_DURATION_S)
@@ -190,5 +157,5 @@ class ArchiveApi(Api):
         return [self._directory.node_name(node) for node in nodes]
 
 
-def _read_result(parts: list[bytes], at: int, skip: int) -> dict[str, object]:
+def _read_result(parts: list[bytes], at: int, skip: int) -> api.ArchiveChunk:
     return {"data": base64.b64encode(b"".join(parts)).decode("ascii"), "at": at, "skip": skip}

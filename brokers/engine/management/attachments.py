@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from brokers.engine.config import REPORT_KINDS, ClusterConfig
-from brokers.engine.control.params import Params, text
+from brokers.engine.control import api
 from brokers.engine.control.protocol import ATTACH_INTERVAL_S, bad_params, conflict
 from brokers.engine.credentials import attachment_key
-from brokers.engine.node.cluster.rpc import Api
+from brokers.engine.management.base import ManagementApi
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 if TYPE_CHECKING:
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.local_node import Credentials, LocalNode
+    from brokers.engine.node.local_node import Credentials
 
 CONSOLE_GONE_AFTER_S: Final = 3 * ATTACH_INTERVAL_S
 MAX_TRACKED_CONSOLES: Final = 100
@@ -28,29 +28,20 @@ _POLL_INTERVAL_S: Final = 0.05
 _log = logging.getLogger(__name__)
 
 
-class AttachmentsApi(Api):
+class AttachmentsApi(ManagementApi):
     """Gives attached consoles the members, their credentials and this machine's audit reports."""
 
-    def __init__(
-        self, metadata: Metadata, local: LocalNode, credentials: Credentials, lease: TopologyLease
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, credentials: Credentials) -> None:
+        super().__init__(cluster, messaging)
         self._credentials = credentials
-        self._lease = lease
         self._calls_by_console: dict[str, tuple[float, float]] = {}
         """The loop times of the last two ``attach`` calls of each running console."""
 
-    async def do_attach(self, params: Params) -> object:
-        """Return the content of an attached home. It includes neither the cluster secret nor a machine's key.
-
-        This needs no majority, so that a console can start during an outage and show it. A caller that repeats
-        the call every ``ATTACH_INTERVAL_S`` identifies itself with ``console``.
-        """
+    async def do_attach(self, command: api.Attach) -> api.Attachment:
         config, links = self._local.config, self._credentials.links
         if links is None:
             raise conflict("this cluster listens on loopback only; start it with MQ_HOST or MQ_PEERS")
-        if console := text(params, "console", ""):
+        if console := command.console:
             self._record_call(console)
         return {
             "is_current": self._local.ready.is_set() and self._lease.is_valid(),
@@ -90,17 +81,16 @@ class AttachmentsApi(Api):
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def do_reports(self, params: Params) -> object:
-        """Return some of this machine's audit reports of one ``kind``, except for the ``known`` times."""
-        kind, known = text(params, "kind"), params.get("known")
-        if kind not in REPORT_KINDS or not isinstance(known, list):
-            raise bad_params(f"'kind' must be one of {', '.join(REPORT_KINDS)}, and 'known' must be a list")
+    async def do_reports(self, command: api.ListReports) -> dict[str, Any]:
+        kind, known = command.kind, command.known
+        if kind not in REPORT_KINDS:
+            raise bad_params(f"'kind' must be one of {', '.join(REPORT_KINDS)}, not {kind!r:.80}")
         directory = ClusterConfig.reports_dir(self._local.config.home, kind)
         return await asyncio.to_thread(_read_reports, directory, known)
 
 
-def _read_reports(directory: Path, known: list[Any]) -> dict[str, Any]:
-    names = set(map(str, known))
+def _read_reports(directory: Path, known: Sequence[str]) -> dict[str, Any]:
+    names = set(known)
     paths = sorted(path for path in directory.glob("*.json") if path.stem not in names)
     # Newest first: a console with an empty home has most of the older ones in its audit log already.
     return {path.stem: json.loads(path.read_bytes()) for path in paths[-MAX_REPORTS_PER_CALL:]}

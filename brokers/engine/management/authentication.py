@@ -8,18 +8,14 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
-from brokers.engine.control.params import Params, as_bad_params, number, text
-from brokers.engine.control.protocol import access_refused, unavailable
-from brokers.engine.node.cluster.rpc import Api
+from brokers.engine.control import api
+from brokers.engine.control.protocol import access_refused, as_bad_params, unavailable
+from brokers.engine.management.base import ManagementApi
 from brokers.engine.node.listeners import addresses
 from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.errors import AmqpError
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.listeners.logins import Logins
-    from brokers.engine.node.local_node import LocalNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,55 +25,43 @@ class _HttpClient:
     mechanism: str = "PLAIN"
 
 
-class AuthenticationApi(Api):
-    def __init__(self, metadata: Metadata, local: LocalNode, logins: Logins, lease: TopologyLease) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._logins = logins
-        self._lease = lease
-
-    async def do_authenticate(self, params: Params) -> object:
-        """Log in a user, and return the result of ``describe_login``. Raises ControlError ``access-refused``."""
+class AuthenticationApi(ManagementApi):
+    async def do_authenticate(self, command: api.Authenticate) -> api.Login:
         self._require_ready()
-        name, host = text(params, "user"), text(params, "host")
+        name, host = command.user, command.host
         with as_bad_params():
             is_loopback = ip_address(host.partition("%")[0]).is_loopback
-        client = _HttpClient(f"{host}:{number(params, 'port')}", is_loopback)
+        client = _HttpClient(f"{host}:{command.port}", is_loopback)
         outcome: asyncio.Future[AmqpError | None] = asyncio.get_running_loop().create_future()
-        self._logins.check_user(
+        self._broker.logins.check_user(
             client,
             name,
-            text(params, "password"),
+            command.password,
             lambda error: None if outcome.done() else outcome.set_result(error),
         )
         if await outcome is not None or (login := self._describe(name)) is None:
             raise access_refused("the login was refused; see the node's log")
         return login
 
-    async def do_describe_login(self, params: Params) -> object:
-        """Return the ``tags``, permitted ``vhosts`` and ``fingerprint`` of a user, or None if it does not exist.
-
-        The fingerprint changes with the password, and when the user is limited to loopback.
-        """
+    async def do_describe_login(self, command: api.DescribeLogin) -> api.Login | None:
         self._require_ready()
         if not self._lease.is_valid():
             # An outdated answer would keep a deleted user signed in, or revoke the API tokens of a new one.
             raise unavailable(f"{self._local.me.name} has no majority, so its users may be outdated")
-        return self._describe(text(params, "user"))
+        return self._describe(command.user)
 
-    async def do_allows_remote_guest(self, params: Params) -> object:
-        """Return whether other machines can log in to this node as guest with the default password."""
+    async def do_allows_remote_guest(self, command: api.AllowsRemoteGuest) -> bool:
         self._require_ready()
         amqp = map(ip_address, addresses.from_environment(self._local.config.host).tls)
         is_reachable = any(not address.is_loopback for address in (*amqp, *env.MQ_MANAGEMENT_LISTEN))
-        if not is_reachable or self._logins.is_loopback_only("guest"):
+        if not is_reachable or self._broker.logins.is_loopback_only("guest"):
             return False
-        return await self._logins.has_default_guest_password()
+        return await self._broker.logins.has_default_guest_password()
 
-    def _describe(self, name: str) -> dict[str, object] | None:
+    def _describe(self, name: str) -> api.Login | None:
         if (user := self._state.users.get(name)) is None:
             return None
-        credentials = f"{user.password_hash}:{self._logins.is_loopback_only(name)}"
+        credentials = f"{user.password_hash}:{self._broker.logins.is_loopback_only(name)}"
         return {
             "tags": user.tags,
             "vhosts": list(self._state.permissions.get(name, {})),

@@ -9,11 +9,11 @@ in both queues, never in neither.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from brokers.engine.control.params import Params, flag, names, number, optional_text, table, text
+from brokers.engine.control import api
 from brokers.engine.control.protocol import (
     bad_params,
     conflict,
@@ -29,19 +29,18 @@ from brokers.engine.core.messages.blocks import BlockReader, MessageBlock
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.engine.core.queue.restore import build_restored_batch
 from brokers.engine.core.session.leader import QueueLeader
+from brokers.engine.management.base import ManagementApi
 from brokers.engine.management.definitions import export, export_complete
 from brokers.engine.management.definitions_import import import_definitions
 from brokers.engine.management.traffic_control import add_pauses
-from brokers.engine.node.cluster.rpc import Api, find_queue, queue_from_params
+from brokers.engine.node.cluster.rpc import find_queue, queue_of
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.queues.replicas import QueueReplica
 
 if TYPE_CHECKING:
     from brokers.engine.management.cluster_view import ClusterRows
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 
-MAX_CHUNK_BYTES = 8 << 20
-"""Maximum size of the data that one ``backup_read`` returns."""
 MAX_RUNS = 1_000_000
 """Maximum number of ranges of consecutive messages per queue. More do not fit into a response."""
 HOLD_DURATION_S = 120.0
@@ -58,37 +57,28 @@ BLOCK_LENGTH_FACTOR = 1 << 32
 """The read cursor ``skip`` is ``length of the message block * BLOCK_LENGTH_FACTOR + bytes already read``."""
 
 
-class BackupApi(Api):
+class BackupApi(ManagementApi):
     """Exports and imports definitions and messages."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, view: ClusterRows) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._clock = cluster.clock
-        self._directory = cluster.directory
-        self._calls = cluster.calls
-        self._queues = messaging.queues
-        self._alarms = messaging.alarms
+        super().__init__(cluster, messaging)
         self._view = view
 
-    async def do_definitions(self, params: Params) -> object:
+    async def do_definitions(self, command: api.ExportDefinitions) -> api.Export:
         return {"cluster": self._state.cluster, "definitions": self._add_pauses(export(self._state))}
 
-    async def do_list_definitions(self, params: Params) -> object:
-        return self._add_pauses(await export_complete(self._state, names(params, "sections")))
+    async def do_list_definitions(self, command: api.ListDefinitions) -> dict[str, list[Row]]:
+        return self._add_pauses(await export_complete(self._state, command.sections))
 
     def _add_pauses(self, definitions: dict[str, list[Row]]) -> dict[str, list[Row]]:
         return add_pauses(definitions, self._state, self._queues, self._view)
 
-    async def do_import_definitions(self, params: Params) -> object:
-        definitions, overwrite = table(params, "definitions"), flag(params, "overwrite", False)
-        return await import_definitions(self._state, self._calls.call, definitions, overwrite=overwrite)
+    async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
+        return await import_definitions(self._state, self._calls.call, command)
 
-    async def do_backup_delayed(self, params: Params) -> object:
-        """Return the delayed exchanges with the leader and the live replicas of their internal queues."""
+    async def do_backup_delayed(self, command: api.BackupDelayed) -> api.DelayedStores:
         live = set(self._directory.live_nodes())
-        rows = []
+        rows: list[api.DelayedStore] = []
         for vhost in self._state.application_vhosts():
             for info in vhost.delay_queues.values():
                 leader = self._queues.leader_of(info.group)
@@ -108,13 +98,9 @@ class BackupApi(Api):
 
     # -- backup ---------------------------------------------------------------------------------------
 
-    async def do_backup_open(self, params: Params) -> object:
-        """Return the position ranges (``runs``) of the messages in ``queues``, and retain them for the backup.
-
-        Each item of ``queues`` is ``[vhost, name]`` or ``[vhost, exchange, "delayed"]``.
-        """
-        results = []
-        for info in self._named_queues(params):
+    async def do_backup_open(self, command: api.BackupOpen) -> api.HeldQueues:
+        results: list[api.HeldQueue] = []
+        for info in self._named_queues(command.queues):
             replica = self._replica(info)
             state = replica.state
             gaps: list[int] = []
@@ -136,15 +122,11 @@ class BackupApi(Api):
                 }
             )
             await asyncio.sleep(0)
-        return {"node": self._local.me.name, "queues": results}
+        return {"queues": results}
 
-    async def do_backup_end(self, params: Params) -> object:
-        """Return the position of the next message in each of ``queues``, which this node must lead.
-
-        Every message that has been confirmed to a publisher has a lower position.
-        """
-        ends = []
-        for info in self._named_queues(params):
+    async def do_backup_end(self, command: api.BackupEnd) -> api.QueueEnds:
+        ends: list[api.QueueEnd] = []
+        for info in self._named_queues(command.queues):
             replica = self._replica(info)
             # A deposed leader lacks the messages that its successor has confirmed.
             if not self._queues.confirm_leadership(replica):
@@ -152,33 +134,23 @@ class BackupApi(Api):
                     coded_text(TextCode.NO_LONGER_LEADER, node=self._local.me.name, name=repr(info.name))
                 )
             ends.append({"group": info.group, "end": replica.state.next_position})
-        return {"node": self._local.me.name, "queues": ends}
+        return {"queues": ends}
 
-    async def do_backup_hold(self, params: Params) -> object:
-        """Retain the messages of ``queues`` from ``positions`` on for ``HOLD_DURATION_S``, even if acked."""
-        positions = params.get("positions")
-        queues = self._named_queues(params)
-        if not isinstance(positions, list) or len(positions) != len(queues):
+    async def do_backup_hold(self, command: api.BackupHold) -> None:
+        queues = self._named_queues(command.queues)
+        if len(command.positions) != len(queues):
             raise bad_params("'positions' must be a list of the same length as 'queues'")
         until = self._scheduler.now() + HOLD_DURATION_S
-        for info, position in zip(queues, positions, strict=True):
-            self._replica(info).hold(int(position), until)
-        return {}
+        for info, position in zip(queues, command.positions, strict=True):
+            self._replica(info).hold(position, until)
 
-    async def do_backup_read(self, params: Params) -> object:
-        """Read the next chunk of a backup: the messages in the position ranges ``runs`` (``[first, end, ...]``).
-
-        Return ``data`` (message blocks, see ``core.messages.blocks``), ``done`` and the cursor for the next call:
-        ``at`` (a position) and ``skip``. ``gone`` counts the messages before ``at`` that have since left the
-        queue and are no longer retained.
-        """
-        info = queue_from_params(self._state, params)
-        if info.group != number(params, "group"):
+    async def do_backup_read(self, command: api.BackupRead) -> api.BackupChunk:
+        info = queue_of(self._state, command)
+        if info.group != command.group:
             raise not_found(f"queue {info.name!r} was deleted and redeclared")
         replica = self._replica(info)
-        requested = _parse_runs(params)
-        skip = number(params, "skip", 0, low=0, below=BLOCK_LENGTH_FACTOR**2)
-        limit = min(number(params, "max_bytes", MAX_CHUNK_BYTES, low=1), MAX_CHUNK_BYTES)
+        requested = _parse_runs(command.runs)
+        skip, limit = command.skip, min(command.max_bytes, api.MAX_CHUNK_BYTES)
         if not requested:
             return {"data": b"", "done": True, "at": 0, "skip": 0, "gone": 0}
         await catch_up(self._local.me.name, lambda: replica.state.next_position >= requested[-1][1])
@@ -190,7 +162,7 @@ class BackupApi(Api):
         old_runs = [run for run in requested if run[0] < first_retained]
         readable = [run for first, end in old_runs for run in replica.state.readable(first, end)]
 
-        def chunk(at: int, skip: int = 0, *, done: bool = False) -> dict[str, Any]:
+        def chunk(at: int, skip: int = 0, *, done: bool = False) -> api.BackupChunk:
             gone = _count_below(old_runs, at) - _count_below(readable, at)
             return {"data": b"".join(parts), "done": done, "at": at, "skip": skip, "gone": gone}
 
@@ -222,24 +194,15 @@ class BackupApi(Api):
 
     # -- restore --------------------------------------------------------------------------------------
 
-    async def do_backup_write(self, params: Params) -> object:
-        """Restore one batch of backed-up messages (``data``) into a queue, and wait for the commit.
-
-        This node must lead the queue. ``origin`` is the ID of the restore, and ``serial`` numbers its batches
-        from 1. Batches are accepted in order, and exactly once even if they are resent. The optional label
-        ``mark`` is stored with each message's former position in its ``x-restored-from`` header.
-        """
-        info = queue_from_params(self._state, params)
-        origin, serial = _parse_origin(params), number(params, "serial", low=1)
-        data = params.get("data")
-        if not isinstance(data, bytes):
-            raise bad_params(f"'data' must be bytes, not {data!r:.200}")
+    async def do_backup_write(self, command: api.BackupWrite) -> api.Restored:
+        info = queue_of(self._state, command)
+        origin, serial = _parse_origin(command.origin), command.serial
         due_from = self._clock.now() if info.type == DELAY_QUEUE else None
         try:
             reader = BlockReader()
-            blocks = reader.feed(data)
+            blocks = reader.feed(command.data)
             reader.finish()
-            batch = build_restored_batch(blocks, origin, serial, optional_text(params, "mark"), due_from)
+            batch = build_restored_batch(blocks, origin, serial, command.mark, due_from)
         except ValueError as error:
             raise bad_params(f"'data' does not contain valid messages: {error}") from error
         if not batch.messages:
@@ -283,11 +246,8 @@ class BackupApi(Api):
 
     # -- lookup ---------------------------------------------------------------------------------------
 
-    def _named_queues(self, params: Params) -> list[QueueInfo]:
-        queue_keys = params.get("queues")
-        if not isinstance(queue_keys, list):
-            raise bad_params(f"'queues' must be a list, not {queue_keys!r:.200}")
-        return [find_queue(self._state, *pair) for pair in queue_keys]
+    def _named_queues(self, keys: Sequence[api.StoreKey]) -> list[QueueInfo]:
+        return [find_queue(self._state, *key) for key in keys]
 
     def _replica(self, info: QueueInfo) -> QueueReplica:
         replica = self._queues.replicas.get(info.group)
@@ -308,14 +268,8 @@ async def catch_up(node_name: str, has_caught_up: Callable[[], bool]) -> None:
         ) from None
 
 
-def _parse_runs(params: Params) -> list[tuple[int, int]]:
-    flat = params.get("runs")
-    if (
-        not isinstance(flat, list)
-        or len(flat) % 2
-        or not all(isinstance(value, int) for value in flat)
-        or any(low >= high for low, high in pairwise(flat))
-    ):
+def _parse_runs(flat: Sequence[int]) -> list[tuple[int, int]]:
+    if len(flat) % 2 or any(low >= high for low, high in pairwise(flat)):
         raise bad_params(
             f"'runs' (the message ranges to read) must be pairs of ascending positions, not {flat!r:.200}"
         )
@@ -346,12 +300,11 @@ def _count_below(ascending: list[tuple[int, int]], at: int) -> int:
     return sum(min(end, at) - first for first, end in takewhile(lambda run: run[0] < at, ascending))
 
 
-def _parse_origin(params: Params) -> int:
+def _parse_origin(value: str) -> int:
     """Parse ``origin``, the random ID of a restore: 64 bits in hexadecimal, with the highest bit set.
 
     Queues deduplicate publishes by this ID. The boot IDs that nodes publish with never have that bit.
     """
-    value = text(params, "origin")
     try:
         origin = int(value, 16)
     except ValueError:

@@ -9,20 +9,19 @@ from dataclasses import dataclass, field
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
+from brokers.engine.control import api
 from brokers.engine.control.dead_letter_causes import cause_details, cause_of
-from brokers.engine.control.message_codec import message_to_json, wire_headers_of
+from brokers.engine.control.message_codec import message_to_json, parse_search, wire_headers_of
 from brokers.engine.control.message_rows import Message
-from brokers.engine.control.params import Params, flag, names, number, search
-from brokers.engine.control.protocol import bad_params
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.messages.search import MessageSearch
 from brokers.engine.core.messages.searchable_body import needs_decoding
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.engine.core.routing.delayed import get_delay_ms
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.management.history import LogPrefilter, StoredMessage
-from brokers.engine.management.messages import DEFAULT_MAX_BODY_BYTES, MAX_RESPONSE_BYTES
-from brokers.engine.node.cluster.rpc import LeaderApi, LeaderQueue, at_leader
+from brokers.engine.management.messages import MAX_RESPONSE_BYTES
 
 if TYPE_CHECKING:
     from brokers.engine.node.queues.replicas import QueueReplica
@@ -54,20 +53,11 @@ class BrowseSelection:
     search: MessageSearch = field(default_factory=MessageSearch)
 
     @classmethod
-    def parse(cls, params: Params) -> BrowseSelection:
-        """Parse ``from``, ``until``, ``positions``, ``groups`` and ``search``, or raise ``bad-params``."""
-        positions = params.get("positions")
-        if positions is not None and not (
-            isinstance(positions, list)
-            and all(type(position) is int and position >= 0 for position in positions)
-        ):
-            raise bad_params(f"'positions' must be a list of positions, not {positions!r:.200}")
+    def parse(cls, command: api.Selection[Any]) -> BrowseSelection:
+        """Raise ControlError ``bad-params`` if the search expression is invalid."""
+        positions = None if command.positions is None else frozenset(command.positions)
         return cls(
-            number(params, "from", 0, low=0),
-            number(params, "until", (1 << 53) - 1, low=0),
-            None if positions is None else frozenset(positions),
-            frozenset(names(params, "groups", ())),
-            search(params),
+            command.first, command.until, positions, frozenset(command.groups), parse_search(command.search)
         )
 
     async def matches(self, message: StoredMessage, gaps: Counter[str] | None = None) -> bool:
@@ -131,15 +121,13 @@ def _selected_ranges(replica: QueueReplica, selection: BrowseSelection) -> Itera
     return [(p, p + 1) for p in sorted(selection.positions) if first <= p < selection.until]
 
 
-class BrowseApi(LeaderApi):
+class BrowseApi(ManagementApi):
     """Browsing methods. They run on the leader, which knows which messages are unacknowledged."""
 
-    @at_leader
-    async def do_browse(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
-        selection = BrowseSelection.parse(params)
-        count = min(number(params, "count", 50, low=1), MAX_PAGE_SIZE)
-        max_body_bytes = min(number(params, "max_bytes", DEFAULT_MAX_BODY_BYTES, low=0), MAX_BODY_BYTES)
-        ready_only, with_wire_headers = flag(params, "ready_only", False), flag(params, "wire_headers", False)
+    async def do_browse(self, command: api.Browse, queue: LeaderQueue) -> api.Browsed:
+        selection = BrowseSelection.parse(command)
+        count = min(command.count, MAX_PAGE_SIZE)
+        max_body_bytes = min(command.max_bytes, MAX_BODY_BYTES)
         replica, held = queue.replica, queue.leader.dispatcher.held
         rows: list[Message] = []
         gaps: Counter[str] = Counter()
@@ -157,7 +145,9 @@ class BrowseApi(LeaderApi):
             ):
                 next_position = message.position
                 break
-            if (ready_only and message.position in held) or not await selection.matches(message, gaps):
+            if (command.ready_only and message.position in held) or not await selection.matches(
+                message, gaps
+            ):
                 continue
             cause = cause_of(*message[2:])
             headers = decode_properties(message.header).headers or {}
@@ -171,7 +161,7 @@ class BrowseApi(LeaderApi):
                 "group": cause.identity,
                 "cause": cause._asdict() | cause_details(headers, split_route(message.route)[1]),
             }
-            if with_wire_headers:
+            if command.wire_headers:
                 row |= wire_headers_of(message.header)
             if queue.info.type == DELAY_QUEUE:
                 row["due"] = (message.stamp + get_delay_ms(row["headers"])) / 1000
@@ -184,11 +174,8 @@ class BrowseApi(LeaderApi):
             "search_gaps": gaps,
         }
 
-    @at_leader
-    async def do_browse_count(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
-        """Count the selected messages and their body bytes, up to ``count`` messages or the time limit."""
-        selection = BrowseSelection.parse(params)
-        max_count = None if params.get("count") is None else number(params, "count", low=1)
+    async def do_browse_count(self, command: api.BrowseCount, queue: LeaderQueue) -> api.Counted:
+        selection = BrowseSelection.parse(command)
         count = size = 0
         gaps: Counter[str] = Counter()
         started_at = perf_counter()
@@ -196,6 +183,6 @@ class BrowseApi(LeaderApi):
             if await selection.matches(message, gaps):
                 count += 1
                 size += len(message.body)
-            if count == max_count or perf_counter() - started_at > SEARCH_TIME_LIMIT_S:
+            if count == command.count or perf_counter() - started_at > SEARCH_TIME_LIMIT_S:
                 return {"count": count, "bytes": size, "next": message.position + 1, "search_gaps": gaps}
         return {"count": count, "bytes": size, "next": None, "search_gaps": gaps}

@@ -9,29 +9,28 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING
 
-from brokers.engine.control.params import Params, number, table, text
-from brokers.engine.control.protocol import bad_params
+from brokers.engine.control import api
+from brokers.engine.control.protocol import to_builtins
 from brokers.engine.control.rows import Row
 from brokers.engine.core.amqp.connection import ConnectionState
 from brokers.engine.core.messages.table_values import arguments_to_json
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.engine.management.base import ManagementApi
 from brokers.engine.management.clients import ClientRows, Meter, channel_row, connection_row
-from brokers.engine.node.cluster.rpc import Api
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.channel import Channel
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.listeners.amqp import AmqpSocket
     from brokers.engine.node.listeners.consumer_timeouts import AckTimeouts
 
 BATCH_SIZE = 250
 """A node's batch ends with the connection that brings it to this many rows."""
-_KINDS = ("connections", "channels", "consumers")
 
 
-class ClientDetailsApi(Api):
+class ClientDetailsApi(ManagementApi):
     """The cursor of a listing maps each node ID to the serial number of the last connection that was listed."""
 
     def __init__(
@@ -41,31 +40,25 @@ class ClientDetailsApi(Api):
         ack_timeouts: AckTimeouts,
         client_rows: ClientRows,
     ) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._calls = cluster.calls
-        self._queues = messaging.queues
-        self._sockets = messaging.sockets
+        super().__init__(cluster, messaging)
         self._ack_timeouts = ack_timeouts
         self._client_rows = client_rows
 
-    async def do_client_details(self, params: Params) -> object:
-        answers, unresponsive = await self._calls.call_all("client_details_here", params)
+    async def do_client_details(self, command: api.ListClientDetails) -> api.ClientBatch:
+        answers, unresponsive = await self._calls.call_all(api.ClientDetailsHere.from_row(command))
         return {
             "rows": [row for answer in answers.values() for row in answer["rows"]],
-            "next": {str(node): answer["last"] for node, answer in answers.items() if answer["last"]},
+            "next": {str(node): last for node, answer in answers.items() if (last := answer["last"])},
             "silent": unresponsive,
         }
 
-    async def do_client_details_here(self, params: Params) -> object:
-        kind, cursor, me = text(params, "kind"), table(params, "after", {}), str(self._local.me.id)
-        if kind not in _KINDS:
-            raise bad_params(f"'kind' must be one of {', '.join(_KINDS)}, not {kind!r:.80}")
+    async def do_client_details_here(self, command: api.ClientDetailsHere) -> api.LocalClientBatch:
+        kind, cursor, me = command.kind, command.after, str(self._local.me.id)
         if cursor and me not in cursor:
             return {"rows": [], "last": None}
-        queue = text(params, "queue", "")
+        queue = command.queue
         batch, size, last = [], 0, None
-        async for socket in self._matching(params, number(cursor, me, 0)):
+        async for socket in self._matching(command, cursor.get(me, 0)):
             if row_count := _row_count(socket, kind, queue):
                 batch.append(socket)
                 size += row_count
@@ -85,18 +78,17 @@ class ClientDetailsApi(Api):
                 ]
         return {"rows": rows, "last": last}
 
-    async def _matching(self, params: Params, after: int) -> AsyncIterator[AmqpSocket]:
+    async def _matching(self, command: api.ClientDetailsHere, after: int) -> AsyncIterator[AmqpSocket]:
         """Yield the matching connections in the order in which they were opened."""
-        vhost, user, address, id_ = (text(params, key, "") for key in ("vhost", "user", "address", "id"))
         pacer = Pacer()
         for socket in list(self._sockets.by_connection.values()):
             await pacer.pace()
             connection = socket.connection
             if (
-                address in ("", connection.peer)
-                and id_ in ("", socket.id)
-                and vhost in ("", connection.vhost)
-                and user in ("", connection.user)
+                command.address in ("", connection.peer)
+                and command.id in ("", socket.id)
+                and command.vhost in ("", connection.vhost)
+                and command.user in ("", connection.user)
                 and _is_open(socket)
                 and _serial(socket) > after
             ):
@@ -104,7 +96,8 @@ class ClientDetailsApi(Api):
 
     def _connection_row(self, socket: AmqpSocket, meter: Meter) -> Row:
         connection = socket.connection
-        return connection_row(self._local.me.name, socket, meter) | {
+        return {
+            **to_builtins(connection_row(self._local.me.name, socket, meter)),
             "address": connection.peer,
             "client_properties": arguments_to_json(connection.client_properties),
             "channel_max": connection.channel_max,
@@ -115,7 +108,8 @@ class ClientDetailsApi(Api):
 
     def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: Meter) -> Row:
         tx = channel.tx
-        return channel_row(self._local.me.name, socket, channel, meter) | {
+        return {
+            **to_builtins(channel_row(self._local.me.name, socket, channel, meter)),
             "address": socket.connection.peer,
             "uncommitted_messages": 0 if tx is None else len(tx.publishes),
             "uncommitted_acks": 0 if tx is None else tx.settlement_count,
@@ -126,7 +120,7 @@ class ClientDetailsApi(Api):
         settings = (self._queues.settings(_group(consumer)) for consumer in consumers)
         active = {}
         if any(queue_settings is not None and queue_settings.single_active for queue_settings in settings):
-            answers, _ = await self._calls.call_all("active_consumers_here", {})
+            answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
             active = {group: (node, handle) for answer in answers.values() for group, node, handle in answer}
         return [self._consumer_row(consumer, active.get(_group(consumer))) for consumer in consumers]
 

@@ -7,28 +7,26 @@ requested.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from brokers.engine.control import rows
-from brokers.engine.control.listing import MAX_PAGE_SIZE, Query, select
-from brokers.engine.control.params import Params, number, text
-from brokers.engine.control.protocol import ControlError, bad_params, not_found
-from brokers.engine.control.rows import Row, consumer_activity, row_of
+from brokers.engine.control import api, rows
+from brokers.engine.control.listing import MAX_PAGE_SIZE, Listing, Query, select
+from brokers.engine.control.protocol import ControlError, not_found, validate
+from brokers.engine.control.rows import Record, Row
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.core.queue.consumers import ConsumerKey
-from brokers.engine.node.cluster.rpc import Api
+from brokers.engine.management.base import Component, ManagementApi
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.counters import Rates
 
 if TYPE_CHECKING:
-    from brokers.engine.core.routing.traffic import PublishTraffic
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.listeners.amqp import AmqpSocket
 
 
@@ -89,20 +87,16 @@ class Meter:
         return [0.0] * size if rates is None else rates.now()
 
 
-class ClientRows:
+class ClientRows(Component):
     """Builds the connection, channel and consumer rows of this node."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, traffic: PublishTraffic) -> None:
-        self._traffic = traffic
-        self._metadata = cluster.metadata
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._queues = messaging.queues
-        self._sockets = messaging.sockets
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._traffic = self._broker.traffic
         self._meters: WeakKeyDictionary[Connection, Meter] = WeakKeyDictionary()
         self._last_request_at = 0.0
 
-    async def connections(self, query: Query) -> list[Row]:
+    async def connections(self, query: Query) -> list[rows.Connection]:
         """Return the open connections, oldest first. With ``query.queue``, only that queue's publishers."""
         groups = self._matching_groups(query) if query.queue else None
         return [
@@ -112,14 +106,14 @@ class ClientRows:
             or any(not groups.isdisjoint(flow.queues) for flow in self._traffic.flows_of(socket.connection))
         ]
 
-    async def channels(self, query: Query) -> list[Row]:
+    async def channels(self, query: Query) -> list[rows.Channel]:
         return [
             channel_row(self._local.me.name, socket, channel, meter)
             async for socket, meter in self._measured(query)
             for channel in list(socket.connection.channels.values())
         ]
 
-    async def consumers(self, query: Query, active: ActiveConsumers) -> list[Row]:
+    async def consumers(self, query: Query, active: ActiveConsumers) -> list[rows.Consumer]:
         """Return the matching consumers. ``active`` identifies the single active consumers."""
         groups = self._matching_groups(query) if query.queue else None
         return [
@@ -128,10 +122,10 @@ class ClientRows:
             for consumer in _consumers(socket.connection, groups)
         ]
 
-    def active(self) -> list[list[int]]:
-        """Return ``[group, node, consumer]`` for each single active consumer of a queue led by this node."""
+    def active(self) -> list[api.ActiveConsumer]:
+        """Return the single active consumers of the queues that this node leads."""
         return [
-            [replica.group, *active.key]
+            (replica.group, *active.key)
             for replica, leader in self._queues.local_leaders()
             if leader.dispatcher.consumers.is_single_active
             and (active := leader.dispatcher.consumers.active) is not None
@@ -192,7 +186,7 @@ class ClientRows:
 
     def _consumer_row(
         self, socket: AmqpSocket, consumer: Consumer, meter: Meter, active: ActiveConsumers
-    ) -> Row:
+    ) -> rows.Consumer:
         channel = consumer.channel
         connection = channel.connection
         group = getattr(consumer.queue, "group", 0)
@@ -202,8 +196,7 @@ class ClientRows:
         now = self._scheduler.awake()
         busy = round(max(0.0, now - consumer.busy_since), 1) if consumer.unsettled else None
         settled = consumer.last_settled
-        row = row_of(
-            rows.Consumer,
+        return rows.Consumer(
             **_common_fields(self._local.me.name, connection),
             connection=socket.id,
             channel=channel.number,
@@ -223,11 +216,6 @@ class ClientRows:
             last_ack_age=None if settled is None else round(max(0.0, now - settled), 1),
             oldest_age=busy,
         )
-        # Nodes need the state to sort and filter. API clients derive it from the other fields.
-        row["state"] = consumer_activity(
-            active=is_active, outstanding=consumer.unsettled, deliver_rate=delivered, busy=busy
-        )
-        return row
 
 
 def _consumers(connection: Connection, groups: QueueGroups) -> Iterator[Consumer]:
@@ -251,13 +239,12 @@ def _common_fields(node_name: str, connection: Connection) -> Row:
     }
 
 
-def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> Row:
+def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> rows.Connection:
     connection = socket.connection
     client = connection.client_properties
     channels = list(connection.channels.values())
     received, sent, published, delivered, acked = meter.rates.now()
-    return row_of(
-        rows.Connection,
+    return rows.Connection(
         id=socket.id,
         **_common_fields(node_name, connection),
         state=_state(connection),
@@ -282,10 +269,9 @@ def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> Row:
     )
 
 
-def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Meter) -> Row:
+def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Meter) -> rows.Channel:
     published, delivered, acked = meter.rates_of(channel.number, 3)
-    return row_of(
-        rows.Channel,
+    return rows.Channel(
         connection=socket.id,
         number=channel.number,
         **_common_fields(node_name, socket.connection),
@@ -328,56 +314,51 @@ def _int_or_zero(value: object) -> int:
 MAX_PAGE_OFFSET = 1_000_000
 
 
-class ClientsApi(Api):
+class ClientsApi(ManagementApi):
     """Client listings. The called node collects rows from all nodes and merges them into one page."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, client_rows: ClientRows) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._peers = cluster.peers
-        self._calls = cluster.calls
-        self._queues = messaging.queues
-        self._broker = messaging.broker
+        super().__init__(cluster, messaging)
         self._rows = client_rows
 
-    async def do_list_connections(self, params: Params) -> object:
-        return await self._list_cluster_wide("connections", params)
+    async def do_list_connections(self, command: api.ListConnections) -> Listing[rows.Connection]:
+        return await self._list_cluster_wide("connections", command)
 
-    async def do_list_channels(self, params: Params) -> object:
-        return await self._list_cluster_wide("channels", params)
+    async def do_list_channels(self, command: api.ListChannels) -> Listing[rows.Channel]:
+        return await self._list_cluster_wide("channels", command)
 
-    async def do_list_consumers(self, params: Params) -> object:
-        active = await self._active() if self._has_single_active_consumer_queue() else []
-        return await self._list_cluster_wide("consumers", params, active=active)
+    async def do_list_consumers(self, command: api.ListConsumers) -> Listing[rows.Consumer]:
+        return await self._list_cluster_wide("consumers", command, await self._active())
 
-    async def _list_cluster_wide(self, kind: str, params: Params, **extra_params: object) -> object:
-        query = Query.from_params(params)
+    async def _list_cluster_wide(
+        self,
+        kind: api.ClientKind,
+        command: api.ClientsQuery[Listing[Record]],
+        active: Sequence[api.ActiveConsumer] = (),
+    ) -> Listing[Record]:
+        query = command.query
         query = replace(query, first=min(query.first, MAX_PAGE_OFFSET), count=min(query.count, MAX_PAGE_SIZE))
         # The page can only contain rows that are among the first ``first + count`` rows of some node.
         node_query = replace(query, first=0, count=query.first + query.count)
-        call_params = {"kind": kind, **node_query.as_params(), **extra_params}
-        answers, unresponsive = await self._calls.call_all("clients_here", call_params)
-        rows = [row for answer in answers.values() for row in answer["rows"]]
-        page, _ = select(rows, replace(query, search="", **_UNFILTERED))
-        return {
-            "rows": page,
-            "total": sum(answer["total"] for answer in answers.values()),
-            "silent": unresponsive,
-        }
+        answers, unresponsive = await self._calls.call_all(api.ClientsHere(node_query, kind, active))
+        parts = [command.parse_result({"rows": part.rows, "total": part.total}) for part in answers.values()]
+        page, _ = select(
+            (row for part in parts for row in part.rows), replace(query, search="", **_UNFILTERED)
+        )
+        return Listing(page, sum(part.total for part in parts), unresponsive)
 
-    async def do_clients_here(self, params: Params) -> dict[str, Any]:
-        query = Query.from_params(params)
-        kind = params.get("kind")
-        if kind == "connections":
+    async def do_clients_here(self, command: api.ClientsHere) -> Listing[Any]:
+        query = command.query
+        matching: Sequence[object]
+        if command.kind == "connections":
             # A connection row has no ``connection`` or ``queue`` field, and both filters are already applied.
             matching = await self._rows.connections(query)
             query = replace(query, connection="", queue="")
-        elif kind == "channels":
+        elif command.kind == "channels":
             matching = await self._rows.channels(query)
         else:
-            matching = await self._rows.consumers(query, _active(params.get("active", ())))
-        rows, total = select(matching, query)
-        return {"rows": rows, "total": total}
+            matching = await self._rows.consumers(query, _by_group(command.active))
+        return Listing(*select(matching, query))
 
     # -- single active consumers ----------------------------------------------------------------------
 
@@ -389,50 +370,49 @@ class ClientsApi(Api):
             if (queue_settings := settings(info.group)) is not None
         )
 
-    async def _active(self) -> list[list[int]]:
-        answers, _ = await self._calls.call_all("active_consumers_here", {})
+    async def _active(self) -> list[api.ActiveConsumer]:
+        if not self._has_single_active_consumer_queue():
+            return []
+        answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
         return [entry for answer in answers.values() for entry in answer]
 
-    async def do_active_consumers_here(self, params: Params) -> list[list[int]]:
+    async def do_active_consumers_here(self, command: api.ActiveConsumersHere) -> list[api.ActiveConsumer]:
         return self._rows.active()
 
     # -- single connections ---------------------------------------------------------------------------
 
-    async def do_client(self, params: Params) -> object:
-        connection_id = text(params, "id")
+    async def do_client(self, command: api.GetClient) -> rows.Client:
+        connection_id = command.id
         owner = self._owner(connection_id)
         if owner != self._local.me.id:
-            return await self._calls.call_node(owner, "client", params)
+            return await self._calls.call_node(owner, command)
         query = Query(connection=connection_id)
-        active = _active(await self._active()) if self._has_single_active_consumer_queue() else {}
+        active = _by_group(await self._active())
         connections = await self._rows.connections(query)
         if not connections:
             raise _connection_not_found(connection_id)
-        return {
-            "connection": connections[0],
-            "channels": await self._rows.channels(query),
-            "consumers": await self._rows.consumers(query, active),
-        }
+        channels, consumers = await self._rows.channels(query), await self._rows.consumers(query, active)
+        return rows.Client(connections[0], tuple(channels), tuple(consumers))
 
-    async def do_close_connection(self, params: Params) -> object:
-        connection_id, reason = text(params, "id"), text(params, "reason", "closed by an operator")
+    async def do_close_connection(self, command: api.CloseConnection) -> None:
+        connection_id, reason = command.id, command.reason
         owner = self._owner(connection_id)
         if owner != self._local.me.id:
-            return await self._calls.call_node(owner, "close_connection", params)
+            await self._calls.call_node(owner, command)
+            return
         broker = self._broker
         if not broker.disconnect(
             lambda c: broker.connections.get(c) == connection_id and c.vhost != CONSOLE_VHOST, reason
         ):
             raise _connection_not_found(connection_id)
-        return {}
 
-    async def do_client_acts(self, params: Params) -> object:
-        answers, _ = await self._calls.call_all("client_acts_here", params)
-        return {"rows": sorted((row for rows in answers.values() for row in rows), key=lambda row: row["at"])}
+    async def do_client_acts(self, command: api.ListClientActions) -> api.ClientActions:
+        answers, _ = await self._calls.call_all(api.ClientActionsHere(command.since))
+        return {"rows": sorted((row for part in answers.values() for row in part), key=lambda row: row.at)}
 
-    async def do_client_acts_here(self, params: Params) -> list[Row]:
-        activity, since = self._broker.activity, number(params, "since")
-        return [*activity.since(since), *activity.api_changes_since(since)]
+    async def do_client_acts_here(self, command: api.ClientActionsHere) -> list[rows.ClientAction]:
+        activity, since = self._broker.activity, command.since
+        return validate([*activity.since(since), *activity.api_changes_since(since)], list[rows.ClientAction])
 
     def _owner(self, connection_id: str) -> int:
         """Return the node that owns a connection ID. Raise ControlError ``not-found`` if it is unreachable."""
@@ -452,10 +432,5 @@ def _connection_not_found(connection_id: str) -> ControlError:
     return not_found(coded_text(TextCode.CONNECTION_NOT_FOUND, name=repr(connection_id)))
 
 
-def _active(entries: Any) -> ActiveConsumers:
-    try:
-        return {group: (node, number) for group, node, number in entries}
-    except (TypeError, ValueError):
-        raise bad_params(
-            f"'active' must be a list of [queue, node, consumer], not {entries!r:.200}"
-        ) from None
+def _by_group(consumers: Iterable[api.ActiveConsumer]) -> ActiveConsumers:
+    return {group: (node, handle) for group, node, handle in consumers}

@@ -13,20 +13,19 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from brokers.engine.control import rows
-from brokers.engine.control.params import Params, flag
+from brokers.engine.control import api, rows
+from brokers.engine.control.protocol import Params, validate
 from brokers.engine.control.rows import QueueState, ReplicaRole, Row
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.engine.core.raft.records import METADATA_GROUP
+from brokers.engine.management.base import Component
 from brokers.engine.management.node_stats import Statistics
 from brokers.engine.management.peer_reports import Reports
 from brokers.engine.management.queue_stats import QueueRows, leaderless_row
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.addresses import client_address
-
-if TYPE_CHECKING:
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 
 class TimeBudget:
@@ -77,21 +76,13 @@ JOIN_TIMEOUT_S = 60.0
 """A new node is shown as joining for at most this long."""
 
 
-class ClusterRows:
+class ClusterRows(Component):
     """The latest statistics of all nodes and queues, each with the version at which it last changed."""
 
     def __init__(
         self, cluster: ClusterLayer, messaging: MessagingLayer, statistics: Statistics, queue_rows: QueueRows
     ) -> None:
-        self._metadata = cluster.metadata
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._peers = cluster.peers
-        self._replication = cluster.replication
-        self._queues = messaging.queues
-        self._alarms = messaging.alarms
-        self._broker = messaging.broker
+        super().__init__(cluster, messaging)
         self._statistics = statistics
         self._queue_rows = queue_rows
         self._reports = Reports(self._peers, self._queue_rows)
@@ -120,7 +111,7 @@ class ClusterRows:
         self._passes = 0
         self._live: set[int] = set()
         """The reachable nodes at the time of the last comparison of all queues."""
-        self._metadata_status: Row = {}
+        self._metadata_status: api.MetadataStatus = {}
         self._changed = asyncio.Event()
         self._watchers = 0
         self._peer_has_watchers: dict[int, bool] = {}
@@ -402,7 +393,7 @@ class ClusterRows:
         term = self._queues.term_of(group)
         return not term or term <= row["term"]
 
-    def _metadata_row(self, live: set[int]) -> Row:
+    def _metadata_row(self, live: set[int]) -> api.MetadataStatus:
         status = self._replication.multi.status(METADATA_GROUP)
         leader = status.leader if status.leader in live else 0
         has_quorum = len([n for n in status.membership.voters if n in live]) >= status.membership.quorum
@@ -415,11 +406,11 @@ class ClusterRows:
 
     # -- for the control API --------------------------------------------------------------------------
 
-    def snapshot(self) -> Row:
+    def snapshot(self) -> api.Snapshot:
         """Return the status of the whole cluster: the metadata Raft group, all nodes and all queues."""
         return {**self.status(), "queues": [row for _, row in self._listed_queues.values()]}
 
-    def status(self) -> Row:
+    def status(self) -> api.ClusterStatus:
         """Return the snapshot without its queues."""
         return {
             "version": 1,
@@ -471,8 +462,9 @@ class ClusterRows:
         """Return the statistics of a queue, or None if the queue does not exist."""
         virtual_host = self._metadata.state.vhosts.get(vhost)
         info = virtual_host.queues.get(name) if virtual_host is not None else None
-        if info is None:
-            return None
+        return None if info is None else self.row_of_queue(info)
+
+    def row_of_queue(self, info: QueueInfo) -> Row:
         known = self._listed_queues.get(info.group)
         if known is not None:
             return known[1]
@@ -482,7 +474,7 @@ class ClusterRows:
     async def watch(self, params: Params) -> AsyncIterator[Row]:
         """Yield the cluster's full status, and then its changes. See ``control.server.ControlApi.watch``."""
         # Only watchers that are counted make all nodes refresh their changed queues early.
-        weight = 0 if flag(params, "periodic", False) else 1
+        weight = 0 if validate(params.get("periodic", False), bool, "periodic") else 1
         self._watchers += weight
         self._is_watched |= self._watchers > 0
         try:

@@ -10,76 +10,61 @@ of a console with another token (decision 0108).
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from brokers.engine.control.params import Params, text
-from brokers.engine.control.protocol import CONSOLE_TOKEN, FENCED, ControlError, outcome_unknown
+from brokers.engine.control import api
+from brokers.engine.control.protocol import (
+    CONSOLE_TOKEN,
+    FENCED,
+    ControlError,
+    Params,
+    outcome_unknown,
+    validate,
+)
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.engine.node.cluster.rpc import Api, Committer, Method
-
-if TYPE_CHECKING:
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
+from brokers.engine.management.base import Component, ManagementApi
+from brokers.engine.node.cluster.rpc import Method
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 _TAG_PREFIX: Final = "host:"
 _NODE_TAG_PREFIX: Final = "node:"
 """Tags the IDs of that machine's nodes, by which it is recognized after its host has changed."""
 _TOKEN_TAG_PREFIX: Final = "token:"  # noqa: S105  A prefix, not a secret.
-_MINORITY_METHODS: Final = frozenset({"shutdown", "archive_heads", "archive_open", "archive_read"})
-"""Fenced methods that do not wait for a lease: they are needed in an outage, and change no replicated data."""
 
 
-class ConsoleHostApi(Api):
+class ConsoleHostApi(ManagementApi):
     """The control methods that read and set the address of the console's machine."""
 
-    def __init__(
-        self, metadata: Metadata, committer: Committer, local: LocalNode, broker: NodeBroker
-    ) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._broker = broker
-        self._commit = committer.commit
-        self._await_result = committer.await_result
-
-    async def do_console_host(self, params: Params) -> object:
-        await self._await_result(self._broker.await_lease)
+    async def do_console_host(self, command: api.GetConsoleHost) -> api.ConsoleHost:
         vhost = self._state.vhosts.get(CONSOLE_VHOST)
         tags = () if vhost is None else vhost.tags
         hosts = [node.host for node in self._local.config.nodes if f"{_NODE_TAG_PREFIX}{node.id}" in tags]
         hosts += [tag.removeprefix(_TAG_PREFIX) for tag in tags if tag.startswith(_TAG_PREFIX)]
         return {"host": hosts[0] if hosts else ""}
 
-    async def do_set_console_host(self, params: Params) -> object:
-        host = text(params, "host")
+    async def do_set_console_host(self, command: api.SetConsoleHost) -> None:
+        host = command.host
         node_tags = [f"{_NODE_TAG_PREFIX}{node.id}" for node in self._local.config.nodes if node.host == host]
-        tags = (_TAG_PREFIX + host, _TOKEN_TAG_PREFIX + text(params, "token", ""), *node_tags)
-        await self._commit(commands.set_vhost(CONSOLE_VHOST, "", tags))
-        return {}
+        tags = (_TAG_PREFIX + host, _TOKEN_TAG_PREFIX + command.token, *node_tags)
+        await self._committer.commit(commands.set_vhost(CONSOLE_VHOST, "", tags))
 
 
-class ConsoleFence:
+class ConsoleFence(Component):
     """Runs the control calls that have a fencing token, on the node that receives them and again on a leader."""
 
-    def __init__(
-        self, metadata: Metadata, committer: Committer, lease: TopologyLease, broker: NodeBroker
-    ) -> None:
-        self._metadata = metadata
-        self._committer = committer
-        self._lease = lease
-        self._broker = broker
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
         self._running: dict[asyncio.Timeout, str] = {}
         """The token of each call in progress, by the timeout that interrupts it."""
 
     async def run(self, method: str, params: Params, handler: Method) -> object:
         """Run ``handler``. Raise ControlError ``fenced`` if the token is not that of the current console."""
-        token = text(params, CONSOLE_TOKEN)
+        token = validate(params[CONSOLE_TOKEN], str, CONSOLE_TOKEN)
         # A claim is acknowledged only when every node with a lease has applied it. Without one, this node may be
         # on the old console's side of a partition.
-        while method not in _MINORITY_METHODS and not self._lease.is_valid():
+        while not api.COMMANDS[method].works_in_minority and not self._lease.is_valid():
             await self._committer.await_result(self._broker.await_lease)
         if (host := self._successor(token)) is not None:
             raise ControlError(FENCED, coded_text(TextCode.CONSOLE_REPLACED, method=repr(method), host=host))

@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from brokers.engine.control import api
 from brokers.engine.control.dead_letter_causes import Cause, cause_of, group_by_cause
 from brokers.engine.control.error_headers import ENCODED_MARKERS
-from brokers.engine.control.message_rows import DeadLetterQueue
-from brokers.engine.control.params import Params
-from brokers.engine.control.rows import Row, row_of
+from brokers.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.core.routing.router import dead_letter_targets
 from brokers.engine.core.session.leader import QueueLeader
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.management.browse import BrowseSelection, scan
 from brokers.engine.management.history import StoredMessage
-from brokers.engine.node.cluster.rpc import Calls, LeaderApi, LeaderQueue, LeaderRouter, at_leader
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replicas import QueueReplica
 
 MAX_SURVEYED_MESSAGES = 50_000
@@ -35,22 +34,19 @@ MAX_LISTED_SOURCES = 20
 _DEATH_MARKERS = (b"\x07x-deathA", *ENCODED_MARKERS)
 
 
-class SurveyApi(LeaderApi):
+class SurveyApi(ManagementApi):
     """Control API methods that find dead-letter queues and count their messages by cause.
 
     Results are cached, because an open console page requests them repeatedly.
     """
 
-    def __init__(self, metadata: Metadata, router: LeaderRouter, calls: Calls, queues: Queues) -> None:
-        super().__init__(metadata, router)
-        self._calls = calls
-        self._queues = queues
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
         self._surveys: OrderedDict[int, Survey] = OrderedDict()
         self._heads: dict[int, tuple[int, bool]] = {}
 
-    async def do_dead_letter_queues(self, params: Params) -> object:
-        """Return the queues that are dead-letter targets or whose oldest message is a dead letter."""
-        rows: dict[tuple[str, str], Row] = {}
+    async def do_dead_letter_queues(self, command: api.ListDeadLetterQueues) -> api.DeadLetterQueues:
+        rows: dict[tuple[str, str], DeadLetterQueue] = {}
         pacer = Pacer()
         for vhost in self._state.application_vhosts():
             sources: dict[tuple[str, str | None], list[str]] = {}
@@ -62,17 +58,16 @@ class SurveyApi(LeaderApi):
             for route, names in sources.items():
                 await pacer.pace()
                 for target in dead_letter_targets(vhost, *route):
-                    row = rows.setdefault((vhost.name, target), _empty_row(vhost.name, target))
-                    row["source_count"] += len(names)
-                    row["sources"] += tuple(names[: MAX_LISTED_SOURCES - len(row["sources"])])
-        answers, unresponsive = await self._calls.call_all("dead_letter_heads", {})
-        for vhost_name, name in chain(*answers.values()):
-            rows.setdefault((vhost_name, name), _empty_row(vhost_name, name))["holds_dead"] = True
+                    row = rows.get((vhost.name, target)) or _empty_row(vhost.name, target)
+                    listed = (*row.sources, *names[: MAX_LISTED_SOURCES - len(row.sources)])
+                    rows[row.key] = replace(row, sources=listed, source_count=row.source_count + len(names))
+        answers, unresponsive = await self._calls.call_all(api.DeadLetterHeads())
+        for key in chain(*answers.values()):
+            rows[key] = replace(rows.get(key) or _empty_row(*key), holds_dead=True)
         return {"queues": [rows[key] for key in sorted(rows)], "silent": unresponsive}
 
-    async def do_dead_letter_heads(self, params: Params) -> list[list[str]]:
-        """Return the queues that this node leads and whose oldest message is a dead letter."""
-        queue_keys: list[list[str]] = []
+    async def do_dead_letter_heads(self, command: api.DeadLetterHeads) -> list[tuple[str, str]]:
+        queue_keys: list[tuple[str, str]] = []
         reads = 0
         by_group = self._state.by_group
         for replica, _ in self._queues.local_leaders():
@@ -89,11 +84,12 @@ class SurveyApi(LeaderApi):
                     is_dead = any(marker in message.header for marker in _DEATH_MARKERS)
                     head = self._heads[replica.group] = (first, is_dead)
             if head is not None and head[1]:
-                queue_keys.append([info.vhost, info.name])
+                queue_keys.append((info.vhost, info.name))
         return queue_keys
 
-    @at_leader
-    async def do_dead_letter_groups(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
+    async def do_dead_letter_groups(
+        self, command: api.GroupDeadLetters, queue: LeaderQueue
+    ) -> DeadLetterSummary:
         group = queue.info.group
         survey = self._surveys.get(group)
         if survey is None or survey.leader is not queue.leader:
@@ -146,16 +142,12 @@ class Survey:
         self._labels[message.position] = (cause, message.stamp)
         self._next_position = message.position + 1
 
-    def result(self) -> dict[str, Any]:
+    def result(self) -> DeadLetterSummary:
         """Return the message count of each dead-letter cause, largest first, and a histogram of arrival times."""
         self._causes = {cause: cause for cause, _ in self._labels.values()}
         state = self._replica.state
-        return {
-            **group_by_cause(self._labels),
-            "messages": state.messages,
-            "end": state.next_position,
-        }
+        return group_by_cause(self._labels, state.messages, state.next_position)
 
 
-def _empty_row(vhost: str, name: str) -> Row:
-    return row_of(DeadLetterQueue, vhost=vhost, name=name, sources=(), source_count=0, holds_dead=False)
+def _empty_row(vhost: str, name: str) -> DeadLetterQueue:
+    return DeadLetterQueue(vhost, name, sources=(), source_count=0, holds_dead=False)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
 
-from brokers.engine.control import protocol
+from brokers.engine.control import api, protocol
 from brokers.engine.control.definitions import (
     OPERATOR_POLICY,
     SECTIONS,
@@ -18,8 +18,7 @@ from brokers.engine.control.definitions import (
     without_nulls,
 )
 from brokers.engine.control.gate_rows import PAUSE_FIELD
-from brokers.engine.control.params import as_bad_params, optional_text, table, text
-from brokers.engine.control.protocol import ControlError, bad_params
+from brokers.engine.control.protocol import ControlError, as_bad_params, bad_params, validate
 from brokers.engine.control.rows import Row
 from brokers.engine.core.metadata import policies
 from brokers.engine.core.metadata.passwords import has_wrong_length, stored_hash
@@ -39,18 +38,10 @@ MethodCall = tuple[str, Row]
 async def import_definitions(
     state: MetadataState,
     call: Callable[[str, Row], Awaitable[object]],
-    definitions: Mapping[str, Any],
-    *,
-    overwrite: bool = False,
-) -> dict[str, Any]:
-    """Create the missing definitions. Existing ones stay unchanged, unless ``overwrite`` is set.
-
-    ``overwrite`` selects RabbitMQ's rules: it replaces everything except ``TOPOLOGY_SECTIONS``, and skips the
-    items that only a broker can create.
-
-    Return the counts ``created`` (new or replaced) and ``kept`` (unchanged) by section. Each item that could
-    not be imported has an entry in ``conflicts`` (a message) and in ``rejected`` (section, index and reason).
-    """
+    command: api.ImportDefinitions,
+) -> api.Imported:
+    """Import each item with ``call``, which validates it as the parameters of the command that creates it."""
+    definitions, overwrite = command.definitions, command.overwrite
     created: Counter[str] = Counter()
     unchanged: Counter[str] = Counter()
     rejected: list[tuple[str, int, str]] = []
@@ -91,7 +82,7 @@ def _method_calls(item: Item) -> Iterator[MethodCall]:
     params = {**item.declaration.defaults, **item.fields}
     match item.section:
         case "vhosts":
-            table(params, "metadata", {})  # Only invalid metadata is still there.
+            _table(params.get("metadata", {}), "metadata")  # Only invalid metadata is still there.
             yield "set_vhost", params
             if "protected_from_deletion" in params:
                 yield (
@@ -117,15 +108,21 @@ def _method_calls(item: Item) -> Iterator[MethodCall]:
                 raise bad_params("'name' must not be missing or empty")
             yield f"declare_{item.section[:-1]}", params
             if item.section == "queues" and PAUSE_FIELD in params:
-                pause = without_nulls(table(params, PAUSE_FIELD))
+                pause = without_nulls(_table(params[PAUSE_FIELD], PAUSE_FIELD))
                 yield "restore_pause", {**pause, "vhost": params.get("vhost", "/"), "name": item["name"]}
         case _:
             yield "bind", {**params, "kind": item["destination_type"]}
 
 
+def _table(value: object, name: str) -> Row:
+    return validate(value, Row, name)
+
+
 def _password_hash(user: Row) -> str:
+    encoded = validate(user.get("password_hash", ""), str, "password_hash")
+    algorithm = validate(user.get("hashing_algorithm", ""), str, "hashing_algorithm")
     with as_bad_params():
-        password_hash = stored_hash(text(user, "password_hash", ""), optional_text(user, "hashing_algorithm"))
+        password_hash = stored_hash(encoded, algorithm if "hashing_algorithm" in user else None)
         # Handwritten files often have such a hash. RabbitMQ imports it, and then no password matches.
         if has_wrong_length(password_hash):
             _log.warning("the password hash of user %r has the wrong length and is ignored", user.get("name"))
@@ -136,9 +133,9 @@ def _password_hash(user: Row) -> str:
 def _parameter_call(parameter: Row) -> MethodCall:
     component, vhost, name = parameter.get("component"), parameter.get("vhost"), parameter.get("name")
     if component == VHOST_LIMITS:
-        limits = dict.fromkeys(policies.VHOST_LIMITS) | table(parameter, "value")
+        limits = dict.fromkeys(policies.VHOST_LIMITS) | _table(parameter.get("value"), "value")
         return "set_vhost_limits", {"vhost": vhost, "limits": limits}
     if component == OPERATOR_POLICY:
-        [(_method, policy)] = _method_calls(Item("policies", table(parameter, "value")))
+        [(_method, policy)] = _method_calls(Item("policies", _table(parameter.get("value"), "value")))
         return "set_operator_policy", {**policy, "vhost": vhost, "name": name}
     raise bad_params(f"parameter {name!r} of component {component!r} is not supported by this cluster")

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
-from typing import TYPE_CHECKING, Any
 
-from brokers.engine.control.params import Params, flag, number
+from brokers.engine.control import api
 from brokers.engine.control.protocol import no_quorum
-from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import QueueInfo
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.management.browse import BrowseSelection
 from brokers.engine.management.redrive import (
     BATCH_TIMEOUT_S,
@@ -18,25 +16,18 @@ from brokers.engine.management.redrive import (
     check_leader,
     collect_batch,
 )
-from brokers.engine.node.cluster.rpc import DELAYED, LeaderApi, LeaderQueue, LeaderRouter, at_leader
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.queues.delays import Delays, Releaser
 
-if TYPE_CHECKING:
-    from brokers.engine.node.scheduler import Scheduler
 
-
-class DelayedApi(LeaderApi):
+class DelayedApi(ManagementApi):
     """Control API methods for the messages that wait in delayed exchanges."""
 
-    def __init__(
-        self, metadata: Metadata, router: LeaderRouter, scheduler: Scheduler, delays: Delays
-    ) -> None:
-        super().__init__(metadata, router)
-        self._scheduler = scheduler
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, delays: Delays) -> None:
+        super().__init__(cluster, messaging)
         self._delays = delays
 
-    @partial(at_leader, kind=DELAYED)
-    async def do_waiting(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
+    async def do_waiting(self, command: api.CountWaiting, queue: LeaderQueue) -> api.Waiting:
         first, last = self._releaser(queue.info).due_range()
         state = queue.replica.state
         return {
@@ -47,20 +38,14 @@ class DelayedApi(LeaderApi):
             "last": None if last is None else last / 1000,
         }
 
-    @partial(at_leader, kind=DELAYED)
-    async def do_release_delayed(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
-        """Release or discard a batch of delayed messages.
-
-        Messages that a full queue rejects remain and are retried automatically. Messages that are already in
-        flight cannot be discarded. Both count as ``left``.
-        """
+    async def do_release_delayed(self, command: api.ReleaseDelayed, queue: LeaderQueue) -> api.Released:
         info, replica, leader = queue
         releaser = self._releaser(info)
-        count = min(number(params, "count", 100, low=1), MAX_BATCH_MESSAGES)
-        messages, next_position = await collect_batch(replica, BrowseSelection.parse(params), count)
+        count = min(command.count, MAX_BATCH_MESSAGES)
+        messages, next_position = await collect_batch(replica, BrowseSelection.parse(command), count)
         check_leader(replica, leader)
         positions = [message.position for message in messages]
-        if flag(params, "discard", False):
+        if command.discard:
             positions = releaser.discard(positions)
         else:
             releaser.release_now(positions)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.control import protocol
-from brokers.engine.control.params import Params, flag, table
-from brokers.engine.control.protocol import ControlError
+from brokers.engine.control import api, protocol
+from brokers.engine.control.protocol import ControlError, Params
 from brokers.engine.control.rows import Row
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.errors import AmqpError
@@ -55,13 +54,12 @@ class DryRun(DefinitionsApi):
             self.missing.append(error.text)
             return {}
 
-    async def do_import_definitions(self, params: Params) -> object:
-        definitions, overwrite = table(params, "definitions"), flag(params, "overwrite", False)
-        return await import_definitions(self._state, self.call, definitions, overwrite=overwrite)
+    async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
+        return await import_definitions(self._state, self.call, command)
 
-    async def do_restore_pause(self, params: Params) -> object:
+    async def do_restore_pause(self, command: api.RestorePause) -> Row:
         """Validate the pause. It is not part of the metadata, so there is nothing to change."""
-        parse_pause(params, now=0)
+        parse_pause(command, now=0)
         return {}
 
     async def _commit(self, command: commands.Command) -> Row:
@@ -70,10 +68,10 @@ class DryRun(DefinitionsApi):
             raise to_control_error(result.error)
         return result.value if isinstance(result.value, dict) else {}
 
-    async def _execute(self, params: Params, method: m.Method) -> m.Method | None:
+    async def _execute(self, command: api.VhostCommand[Any], method: m.Method) -> m.Method | None:
         nodes = list(self._state.nodes)
         context = Context(
-            self._vhost(params).name,
+            self._vhost(command.vhost).name,
             user=None,
             connection="",
             node=nodes[0],

@@ -6,24 +6,27 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import add
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
+from brokers.engine.control import api
 from brokers.engine.control.listing import MAX_PAGE_SIZE
-from brokers.engine.control.params import Params, optional_text, text
-from brokers.engine.control.protocol import bad_params
-from brokers.engine.control.rows import Row, row_of
-from brokers.engine.control.traffic_rows import EXCHANGE_STATISTICS, Publisher
+from brokers.engine.control.rows import Row
+from brokers.engine.control.traffic_rows import (
+    EXCHANGE_STATISTICS,
+    ExchangeTraffic,
+    Publisher,
+    exchange_statistics,
+)
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.core.routing.traffic import SAMPLE_INTERVAL_S, ClosedConnections, Flow
+from brokers.engine.management.base import ManagementApi
 from brokers.engine.management.clients import connection_name
-from brokers.engine.node.cluster.rpc import Api, Calls
+from brokers.engine.node.cluster.rpc import Calls
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.local_node import LocalNode
 
 MAX_PUBLISHERS = 200
 """The maximum number of rows in a list of publishers. The busiest ones are listed."""
@@ -42,13 +45,13 @@ class ClusterTraffic:
     @classmethod
     async def collect(cls, calls: Calls, keys: Sequence[ExchangeKey] | None) -> ClusterTraffic:
         """Ask all nodes for the statistics of the exchanges ``keys``, or of all exchanges."""
-        selected = None if keys is None or len(keys) > MAX_PAGE_SIZE else [list(key) for key in keys]
-        answers, silent = await calls.call_all("exchange_traffic_here", {"exchanges": selected})
+        selected = None if keys is None or len(keys) > MAX_PAGE_SIZE else keys
+        answers, silent = await calls.call_all(api.ExchangeTrafficHere(selected))
         sums: dict[ExchangeKey, Sequence[float]] = {}
         pacer = Pacer()
         for rows in answers.values():
-            for vhost, name, *values in rows:
-                sums[vhost, name] = tuple(map(add, sums.get((vhost, name), _NO_TRAFFIC), values))
+            for row in rows:
+                sums[row[:2]] = tuple(map(add, sums.get(row[:2], _NO_TRAFFIC), row[2:]))
                 await pacer.pace()
         return cls(sums, silent)
 
@@ -58,18 +61,16 @@ class ClusterTraffic:
     def fields(self, vhost: str, name: str) -> Row:
         """Return the ``EXCHANGE_STATISTICS`` of an exchange by name."""
         values = self._sums.get((vhost, name), _NO_TRAFFIC)
-        return {field: round(value, 2) for field, value in zip(EXCHANGE_STATISTICS, values, strict=True)}
+        return exchange_statistics(round(value, 2) for value in values)
 
 
-class TrafficApi(Api):
+class TrafficApi(ManagementApi):
     """Reads this node's ``PublishTraffic``, and merges the publishers of all nodes."""
 
-    def __init__(self, metadata: Metadata, local: LocalNode, calls: Calls, broker: NodeBroker) -> None:
-        super().__init__(metadata)
-        self._local = local
-        self._calls = calls
-        self._connection_ids = broker.connections
-        self._traffic = broker.traffic
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._connection_ids = self._broker.connections
+        self._traffic = self._broker.traffic
 
     async def sample(self) -> None:
         """Update the rates every ``SAMPLE_INTERVAL_S`` until canceled."""
@@ -81,19 +82,18 @@ class TrafficApi(Api):
             for _ in self._traffic.sample(self._state, sampled_at - previous):
                 await pacer.pace()
 
-    async def do_exchange_traffic_here(self, params: Params) -> object:
-        keys = _exchange_keys(params.get("exchanges"))
+    async def do_exchange_traffic_here(self, command: api.ExchangeTrafficHere) -> list[ExchangeTraffic]:
+        keys = command.exchanges
         rows, pacer = [], Pacer()
         for vhost, name in self._traffic.exchange_keys() if keys is None else keys:
             counters = self._traffic.find(self._state, vhost, name)
             if counters is not None and vhost != CONSOLE_VHOST:
-                rows.append([vhost, name, *counters.totals, *counters.rates])
+                rows.append(cast(ExchangeTraffic, (vhost, name, *counters.totals, *counters.rates)))
             await pacer.pace()
         return rows
 
-    async def do_publishers(self, params: Params) -> object:
-        """List the busiest publishers of the ``exchange`` or the ``queue`` in ``vhost``."""
-        answers, silent = await self._calls.call_all("publishers_here", params)
+    async def do_publishers(self, command: api.ListPublishers) -> api.PublisherList:
+        answers, silent = await self._calls.call_all(api.PublishersHere.from_row(command))
         return {
             "rows": _busiest([row for answer in answers.values() for row in answer["rows"]]),
             "total": sum(answer["total"] for answer in answers.values()),
@@ -101,9 +101,9 @@ class TrafficApi(Api):
             "silent": silent,
         }
 
-    async def do_publishers_here(self, params: Params) -> object:
-        vhost, queue = self._vhost(params), optional_text(params, "queue")
-        counters = None if queue else self._traffic.find(self._state, vhost.name, text(params, "exchange"))
+    async def do_publishers_here(self, command: api.PublishersHere) -> api.PublisherList:
+        vhost, queue = self._vhost(command.vhost), command.queue
+        counters = None if queue else self._traffic.find(self._state, vhost.name, command.exchange)
         info = vhost.queues.get(queue) if queue else None
         rows, pacer = [], Pacer()
         for publisher in self._traffic.publishers():
@@ -113,18 +113,18 @@ class TrafficApi(Api):
                     by_exchange[flow.exchange.name].append(flow)
             rows += [self._publisher_row(publisher, name, flows) for name, flows in by_exchange.items()]
             await pacer.pace()
-        return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": self._traffic.is_incomplete}
+        is_incomplete = self._traffic.is_incomplete
+        return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": is_incomplete, "silent": []}
 
     def _publisher_row(
         self, publisher: Connection | ClosedConnections, exchange: str, flows: Sequence[Flow]
-    ) -> Row:
+    ) -> Publisher:
         if isinstance(publisher, ClosedConnections):
             connection_id, peer, name = "", publisher.host, ""
         else:
             connection_id = self._connection_ids.get(publisher, "")
             peer, name = publisher.peer.partition(" -> ")[0], connection_name(publisher)
-        return row_of(
-            Publisher,
+        return Publisher(
             connection=connection_id,
             node=self._local.me.name,
             user=publisher.user,
@@ -138,13 +138,6 @@ class TrafficApi(Api):
         )
 
 
-def _busiest(rows: list[Row]) -> list[Row]:
-    rows.sort(key=lambda row: (row["publish_rate"], row["published"]), reverse=True)
+def _busiest(rows: list[Publisher]) -> list[Publisher]:
+    rows.sort(key=lambda row: (row.publish_rate, row.published), reverse=True)
     return rows[:MAX_PUBLISHERS]
-
-
-def _exchange_keys(value: Any) -> list[ExchangeKey] | None:
-    try:
-        return None if value is None else [(str(vhost), str(name)) for vhost, name in value]
-    except (TypeError, ValueError):
-        raise bad_params(f"'exchanges' must be a list of [vhost, name], not {value!r:.200}") from None

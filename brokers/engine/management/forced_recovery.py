@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from brokers.engine.config import RECOVERIES, ClusterConfig
-from brokers.engine.control.params import Params, flag, number, numbers, table
+from brokers.engine.control import api
+from brokers.engine.control.api import Survivor
 from brokers.engine.control.protocol import conflict
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state import MetadataState
@@ -20,39 +21,25 @@ from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.queue import entries
 from brokers.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.engine.core.raft.types import ChangeRefused, Membership
-from brokers.engine.node.cluster.rpc import Api, Committer
-from brokers.engine.node.cluster.survivors import Survivor
+from brokers.engine.management.base import ManagementApi
+from brokers.engine.node.cluster.rpc import report_time
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.storage.errors import DamagedRecord
 
 if TYPE_CHECKING:
-    from brokers.engine.node.layers import ClusterLayer
-    from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replica_store import ReplicaStore
 
 _log = logging.getLogger(__name__)
 
 
-class ForcedRecoveryApi(Api):
+class ForcedRecoveryApi(ManagementApi):
     """Control API methods that inspect the surviving replicas and force them to resume."""
 
-    def __init__(
-        self, cluster: ClusterLayer, committer: Committer, queues: Queues, replica_store: ReplicaStore
-    ) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._peers = cluster.peers
-        self._replication = cluster.replication
-        self._queues = queues
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, replica_store: ReplicaStore) -> None:
+        super().__init__(cluster, messaging)
         self._replica_store = replica_store
-        self._commit = committer.commit
 
-    async def do_verify_log(self, params: Params) -> object:
-        """Verify the checksums of all log entries. Return ``[group, time in ms]`` of each queue's last message.
-
-        Damaged entries are skipped. Reading them starts their repair.
-        """
+    async def do_verify_log(self, command: api.VerifyLog) -> list[tuple[int, int]]:
         multi, last_stamps = self._replication.multi, []
         for group in filter(multi.has, multi.groups):
             status = multi.status(group)
@@ -76,14 +63,8 @@ class ForcedRecoveryApi(Api):
                         stamp = entries.publish_head(entry.payload)[0]
         return stamp
 
-    async def do_survivors(self, params: Params) -> object:
-        """Return the state of this node's replicas, and the nodes and replicated queues in its metadata log.
-
-        Reading a large metadata log is slow. Pass ``topology: false`` to skip it.
-        """
-        state, lost_index = (
-            await self._logged_metadata() if flag(params, "topology", True) else (MetadataState(), None)
-        )
+    async def do_survivors(self, command: api.ListSurvivors) -> api.Survivors:
+        state, lost_index = await self._logged_metadata() if command.topology else (MetadataState(), None)
         survivors = []
         for group in self._replication.multi.groups:
             await asyncio.sleep(0)  # There may be thousands of groups.
@@ -140,15 +121,13 @@ class ForcedRecoveryApi(Api):
             await asyncio.sleep(0)
         return metadata.state, lost_index
 
-    async def do_declare_lost(self, params: Params) -> object:
-        """Store ``report``, and refuse links to the ``lost`` nodes (IDs by name) from the next start on."""
-        lost_param, report = table(params, "lost"), table(params, "report")
-        lost = {name: number(lost_param, name, low=1) for name in lost_param}
+    async def do_declare_lost(self, command: api.DeclareLost) -> None:
+        lost, report = dict(command.lost), dict(command.report)
         if running := set(self._directory.live_nodes()).intersection(lost.values()):
             raise conflict(
                 f"{self._directory.node_name(min(running))} is running, so it cannot be declared lost"
             )
-        await asyncio.to_thread(self._save_recovery, lost, number(report, "at", low=0), report)
+        await asyncio.to_thread(self._save_recovery, lost, report_time(report), report)
         _, lost_index = await self._logged_metadata()
         if lost_index is not None:
             # The recovery restarts the node, which then has only the entries before this one.
@@ -156,49 +135,35 @@ class ForcedRecoveryApi(Api):
         _log.warning(
             "forced recovery by %.100r; lost nodes: %s", report.get("who"), ", ".join(lost) or "none"
         )
-        return {}
 
     def _save_recovery(self, lost: dict[str, int], at: int, report: dict[str, Any]) -> None:
         self._local.config.save_report(RECOVERIES, at, report)
         ClusterConfig.mark_lost(self._local.config.home, lost)
 
-    async def do_give_up_nodes(self, params: Params) -> object:
-        """Remove the lost nodes from the metadata, and give the cluster a new ID.
-
-        With ``keep_nodes``, no node is removed and only the ID changes.
-        """
-        lost = () if flag(params, "keep_nodes", False) else self._local.config.lost.values()
-        return await self._commit(
-            commands.give_up_nodes(lost, self._local.me.id, uuid4().hex, number(params, "next_group", low=1))
+    async def do_give_up_nodes(self, command: api.GiveUpNodes) -> None:
+        lost = () if command.keep_nodes else self._local.config.lost.values()
+        await self._committer.commit(
+            commands.give_up_nodes(lost, self._local.me.id, uuid4().hex, command.next_group)
         )
 
     def _require_recovery(self) -> None:
         if not any(ClusterConfig.reports_dir(self._local.config.home, RECOVERIES).glob("*.json")):
             raise conflict("no forced recovery was started: run mqconsole cluster recover")
 
-    async def do_accept_loss(self, params: Params) -> object:
-        """Accept data loss in the Raft ``groups``: stop waiting for lost entries.
-
-        The groups resume from a possibly shorter log.
-        """
+    async def do_accept_loss(self, command: api.AcceptLoss) -> None:
         multi = self._replication.multi
         self._require_recovery()
-        for group in filter(multi.has, numbers(params, "groups")):
+        for group in filter(multi.has, command.groups):
             multi.accept_loss(group, self._scheduler.now())
         self._scheduler.wake()
-        return {}
 
-    async def do_force_single_voter(self, params: Params) -> object:
-        """Make this node's replica the only voter of ``group``, in a term after ``term``.
-
-        See ``force_single_voter``.
-        """
+    async def do_force_single_voter(self, command: api.ForceSingleVoter) -> None:
         multi = self._replication.multi
-        group, term = number(params, "group", low=0), number(params, "term", low=0)
+        group, term = command.group, command.term
         self._require_recovery()
         info = self._state.by_group.get(group)
         if info is None and group != METADATA_GROUP:
-            return {}  # The queue was deleted in the meantime.
+            return  # The queue was deleted in the meantime.
         if info is not None and not (multi.has(group) and multi.status(group).last):
             # The damage may also have destroyed the replica's initial snapshot.
             self._replica_store.drop_replica(group)
@@ -215,4 +180,3 @@ class ForcedRecoveryApi(Api):
             self._directory.queue_name(group),
         )
         self._scheduler.wake()
-        return {}

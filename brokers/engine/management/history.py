@@ -12,30 +12,25 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from time import perf_counter, thread_time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from brokers.engine.control import api
 from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.control.message_codec import message_to_json
+from brokers.engine.control.message_codec import message_to_json, parse_search
 from brokers.engine.control.message_outcomes import OUTCOMES
 from brokers.engine.control.message_rows import Message, TimelineBucket
-from brokers.engine.control.params import Params, number, search, text
 from brokers.engine.control.protocol import ControlError, bad_params, not_found
-from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.messages.search import MessageSearch
 from brokers.engine.core.queue.entries import EntryLost, EntryMessages, split_messages
 from brokers.engine.core.queue.intervals import to_runs
 from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session import stream
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.management.message_traces import TIME_SLICE_S, MessageOutcomes, MessageTraces, TraceReader
-from brokers.engine.management.messages import DEFAULT_MAX_BODY_BYTES
-from brokers.engine.node.cluster.rpc import LeaderApi, LeaderQueue, LeaderRouter, at_leader
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.queues.replicas import QueueReplica
 from brokers.engine.storage.search import find_matching_ranges
-
-if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-
 
 MAX_SKIP_TIME_S = 1.0
 """After skipping messages for this long, the prefilter returns a candidate anyway, so that the caller can
@@ -222,8 +217,6 @@ class HistoryScan:
 
 
 MAX_PAGE_SIZE = 500
-DEFAULT_PREVIEW_BYTES = 256
-"""Default number of bytes of each body in a listing."""
 MAX_BODY_CHUNK_BYTES = 6 << 20
 """Maximum bytes of a body in one response. Bodies are sent between nodes as base64 text."""
 TIMELINE_BUCKETS = 48
@@ -235,27 +228,28 @@ MAX_CHUNK_MESSAGES = 128 * INITIAL_CHUNK_MESSAGES
 """Chunks grow up to this size, because scanning messages that do not match is cheap."""
 
 
-class HistoryApi(LeaderApi):
+class HistoryApi(ManagementApi):
     """Message history methods. They run on the leader, which knows the consumer of each unacked message."""
 
-    def __init__(self, metadata: Metadata, router: LeaderRouter) -> None:
-        super().__init__(metadata, router)
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
         self._traces = TraceReader()
 
-    @at_leader
-    async def do_history(self, params: Params, queue: LeaderQueue) -> object:
+    async def do_history(self, command: api.ReadHistory, queue: LeaderQueue) -> api.HistoryPage:
         replica, state = queue.replica, queue.replica.state
-        count = max(1, min(number(params, "count", 50, low=1), MAX_PAGE_SIZE))
-        max_body_bytes = min(
-            number(params, "max_bytes", DEFAULT_PREVIEW_BYTES, low=0), DEFAULT_MAX_BODY_BYTES
+        count, max_body_bytes = (
+            min(command.count, MAX_PAGE_SIZE),
+            min(command.max_bytes, api.DEFAULT_MAX_BODY_BYTES),
         )
-        criteria = HistoryQuery.parse(params)
-        backwards = criteria is not None and params.get("at") is None and params.get("first") is None
-        first = self._first_position(replica, params, count)
+        criteria = HistoryQuery.parse(command)
+        backwards = criteria is not None and command.at is None and command.first is None
+        first = self._first_position(replica, command, count)
         end = min(first + count, state.next_position)
         gaps: dict[int, str] = {}
         if criteria is not None:
-            result = await self._search(replica, criteria, params, count, None if backwards else first, gaps)
+            result = await self._search(
+                replica, criteria, command.before, count, None if backwards else first, gaps
+            )
             positions, first, end = result
         else:
             positions = list(range(first, end))
@@ -271,56 +265,49 @@ class HistoryApi(LeaderApi):
         }
 
     @staticmethod
-    def _first_position(replica: QueueReplica, params: Params, count: int) -> int:
+    def _first_position(replica: QueueReplica, command: api.ReadHistory, count: int) -> int:
         state = replica.state
-        if params.get("at") is not None:
-            first = position_at(replica, number(params, "at", low=0))
-        elif params.get("first") is not None:
-            first = number(params, "first", low=0)
+        if command.at is not None:
+            first = position_at(replica, command.at)
+        elif command.first is not None:
+            first = command.first
         else:
             first = state.next_position - count
         return max(oldest_position(state), min(first, state.next_position))
 
-    @at_leader
-    async def do_message(self, params: Params, queue: LeaderQueue) -> object:
-        position = _position(params, queue)
-        max_body_bytes = min(number(params, "max_bytes", DEFAULT_MAX_BODY_BYTES, low=0), MAX_BODY_CHUNK_BYTES)
+    async def do_message(self, command: api.ReadMessage, queue: LeaderQueue) -> Message:
+        position = _retained(command.position, queue)
+        max_body_bytes = min(command.max_bytes, MAX_BODY_CHUNK_BYTES)
         rows, complete = await self._rows(queue.replica, [position], max_body_bytes)
         if rows:
             return {**rows[0], "complete": complete}
         raise _no_longer_retained(position)
 
-    @at_leader
-    async def do_body(self, params: Params, queue: LeaderQueue) -> object:
-        """Return a chunk of the body at ``position``, starting at byte ``from``.
-
-        ``data`` is the chunk in base64, and ``bytes`` is the size of the whole body.
-        """
-        position = _position(params, queue)
-        first = number(params, "from", 0, low=0)
-        max_bytes = min(number(params, "max_bytes", MAX_BODY_CHUNK_BYTES, low=1), MAX_BODY_CHUNK_BYTES)
+    async def do_body(self, command: api.ReadBody, queue: LeaderQueue) -> api.BodyChunk:
+        position = _retained(command.position, queue)
+        first = command.offset
+        max_bytes = min(command.max_bytes or MAX_BODY_CHUNK_BYTES, MAX_BODY_CHUNK_BYTES)
         async for messages in HistoryScan(queue.replica, position, position + 1, HistoryFilter()).entries():
             body = messages[0].body
             piece = base64.b64encode(body[first : first + max_bytes]).decode("ascii")
             return {"data": piece, "bytes": len(body)}
         raise _no_longer_retained(position)
 
-    @at_leader
-    async def do_timeline(self, params: Params, queue: LeaderQueue) -> object:
+    async def do_timeline(self, command: api.GetTimeline, queue: LeaderQueue) -> api.Timeline:
         return {"buckets": await _buckets(queue.replica)}
 
     async def _search(
         self,
         replica: QueueReplica,
         criteria: HistoryQuery,
-        params: Params,
+        before: int | None,
         count: int,
         first: int | None,
         gaps: dict[int, str],
     ) -> tuple[list[int], int, int]:
         """Return the positions of up to ``count`` matching messages, and the bounds of the range that was searched.
 
-        Search forward from ``first``. If it is None, search backward from the parameter ``before`` or from the
+        Search forward from ``first``. If it is None, search backward from ``before`` or from the
         newest message.
         """
         low, high = oldest_position(replica.state), replica.state.next_position
@@ -336,7 +323,7 @@ class HistoryApi(LeaderApi):
             if len(positions) > count:
                 at = positions[count]
             return positions[:count], first, at
-        end = at = min(high, number(params, "before", high, low=0))
+        end = at = high if before is None else min(high, before)
         while (
             at > low
             and len(positions) < count
@@ -425,13 +412,9 @@ class HistoryQuery:
     search: MessageSearch
 
     @classmethod
-    def parse(cls, params: Params) -> HistoryQuery | None:
+    def parse(cls, command: api.ReadHistory) -> HistoryQuery | None:
         """Return the criteria of a request, or None if it has none. Raise ControlError if one is invalid."""
-        outcome, consumer, message_search = (
-            text(params, "outcome", ""),
-            text(params, "consumer", ""),
-            search(params),
-        )
+        outcome, consumer, message_search = command.outcome, command.consumer, parse_search(command.search)
         if outcome and outcome not in OUTCOMES:
             raise bad_params(f"'outcome' must be one of {', '.join(OUTCOMES)}, not {outcome:.40}")
         return (
@@ -457,9 +440,9 @@ def _next_chunk(chunk: int, since: float) -> tuple[int, float]:
     ), now
 
 
-def _position(params: Params, queue: LeaderQueue) -> int:
-    """Return the ``position`` parameter. Raise ControlError ``not-found`` if that message is not retained."""
-    position, state = number(params, "position", low=0), queue.replica.state
+def _retained(position: int, queue: LeaderQueue) -> int:
+    """Return ``position``. Raise ControlError ``not-found`` if that message is not retained."""
+    state = queue.replica.state
     if position >= state.next_position or not any(state.readable(position, position + 1)):
         raise not_found(
             f"queue {queue.info.name!r} has no message at position {position}; it retains "
@@ -472,8 +455,8 @@ def _no_longer_retained(position: int) -> ControlError:
     return not_found(f"the message at position {position} is no longer retained")
 
 
-async def _buckets(replica: QueueReplica) -> list[Row]:
-    """Split the queue's retained history into equal time ranges for the timeline chart (``TimelineBucket``)."""
+async def _buckets(replica: QueueReplica) -> list[TimelineBucket]:
+    """Split the queue's retained history into equal time ranges for the timeline chart."""
     state = replica.state
     first, end = oldest_position(state), state.next_position
     if first >= end:
@@ -489,8 +472,7 @@ async def _buckets(replica: QueueReplica) -> list[Row]:
         until = started_at + step * (bucket + 1)
         high = end if bucket == TIMELINE_BUCKETS - 1 else max(low, min(end, position_at(replica, int(until))))
         buckets.append(
-            row_of(
-                TimelineBucket,
+            TimelineBucket(
                 at=(started_at + step * bucket) / 1000,
                 until=until / 1000,
                 first=low,

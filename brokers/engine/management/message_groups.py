@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from time import monotonic
-from typing import Any, Final
+from typing import Final, Literal
 
-from brokers.engine.control.params import Params
+from brokers.engine.control import api
+from brokers.engine.control.gate_rows import MessageGroup, MessageGroups
 from brokers.engine.control.protocol import unavailable
 from brokers.engine.core.queue.group_index import NO_GROUP, GroupIndex
 from brokers.engine.core.queue.state import QueueState
-from brokers.engine.node.cluster.rpc import LeaderApi, LeaderQueue, at_leader
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.node.pacing import Pacer
 
 MAX_LISTED_GROUPS: Final = 10
@@ -59,16 +60,14 @@ class GroupCensus:
                     self.heads.setdefault(key, position)
 
 
-class MessageGroupsApi(LeaderApi):
+class MessageGroupsApi(ManagementApi):
     """Group names are message data, so they are served on request and are not part of a queue's statistics."""
 
-    @at_leader
-    async def do_message_groups(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
+    async def do_message_groups(self, command: api.GetMessageGroups, queue: LeaderQueue) -> MessageGroups:
         state, dispatcher = queue.replica.state, queue.leader.dispatcher
         index = state.groups
         if index is None:
-            counts = {"examined": 0, "is_complete": True, "ungrouped": 0}
-            return {"header": None, **counts, "largest": [], "blocked": []}
+            return MessageGroups()
         census, pacer, deadline = GroupCensus(state, index), Pacer(), monotonic() + TIME_LIMIT_S
 
         async def pace() -> None:
@@ -92,20 +91,22 @@ class MessageGroupsApi(LeaderApi):
         largest = [key for key, _ in sizes.most_common(MAX_LISTED_GROUPS)]
         rows = {}
         for key in dict.fromkeys(largest + blocked):
-            if (row := _describe(queue, index, key, heads[key])) is not None:
-                rows[key] = row | {"messages": sizes[key]}
+            if (row := _describe(queue, index, key, heads[key], sizes[key])) is not None:
+                rows[key] = row
             await pace()
-        return {
-            "header": index.header,
-            "examined": examined,
-            "is_complete": census.is_complete,
-            "ungrouped": ungrouped,
-            "largest": [rows[key] for key in largest if key in rows],
-            "blocked": [rows[key] for key in blocked if key in rows],
-        }
+        return MessageGroups(
+            index.header,
+            examined,
+            census.is_complete,
+            ungrouped,
+            largest=tuple(rows[key] for key in largest if key in rows),
+            blocked=tuple(rows[key] for key in blocked if key in rows),
+        )
 
 
-def _describe(queue: LeaderQueue, index: GroupIndex, key: int, position: int) -> dict[str, Any] | None:
+def _describe(
+    queue: LeaderQueue, index: GroupIndex, key: int, position: int, size: int
+) -> MessageGroup | None:
     """Describe a group by its first message, which was at ``position``. Return None if the group is gone."""
     replica, dispatcher = queue.replica, queue.leader.dispatcher
     if position in replica.state.settled:  # It was acked during the count.
@@ -116,15 +117,11 @@ def _describe(queue: LeaderQueue, index: GroupIndex, key: int, position: int) ->
     entry, base, _ = replica.state.locate(position)
     messages = replica.read(entry)
     name = index.read_names(messages, position - base, position - base + 1)[0] or b""
-    state = "ready"
+    state: Literal["ready", "unacked", "delayed"] = "ready"
     if position in dispatcher.parked:
         state = "delayed"
     elif position in dispatcher.held or position in dispatcher.settling:
         state = "unacked"
-    return {
-        "name": name[: 4 * MAX_NAME_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_NAME_CHARACTERS],
-        "position": position,
-        "state": state,
-        "age": max(0.0, (replica.clock() - messages.stamp) / 1000),
-        "requeues": replica.state.counts.get(position, 0),
-    }
+    text = name[: 4 * MAX_NAME_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_NAME_CHARACTERS]
+    age = max(0.0, (replica.clock() - messages.stamp) / 1000)
+    return MessageGroup(text, size, position, state, age, replica.state.counts.get(position, 0))

@@ -15,9 +15,11 @@ from brokers.engine.core.catch_up import CatchUp
 from brokers.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
 from brokers.engine.core.raft.records import METADATA_GROUP
+from brokers.engine.management.base import Component
 from brokers.engine.node.alarms import resident_bytes
 from brokers.engine.node.cluster.admissions import replaced_nodes
 from brokers.engine.node.cluster.draining import Draining
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.addresses import client_address
 from brokers.engine.node.queues.replicas import TransientReplica
 
@@ -25,28 +27,17 @@ if TYPE_CHECKING:
     from brokers.engine.core.metadata.placement import SlowDiskDetector
     from brokers.engine.node.cluster.isolation import Isolation
     from brokers.engine.node.disk_scan import DiskScan
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.queues.repairs import Repairs
 
 FILE_COUNT_INTERVAL_S = 10.0
 """Interval between counts of the open files, which are slow with many clients."""
 
 
-class UsageMeter:
+class UsageMeter(Component):
     """Measures the resource usage of this process, and keeps the samples needed for CPU usage."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
-        self._metadata = cluster.metadata
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._peers = cluster.peers
-        self._replication = cluster.replication
-        self._queues = messaging.queues
-        self._alarms = messaging.alarms
-        self._broker = messaging.broker
-        self._sockets = messaging.sockets
-        self._listener_config = messaging.listener_config
+        super().__init__(cluster, messaging)
         self._files = 0
         self._files_counted_at = -FILE_COUNT_INTERVAL_S
         self._cpu = 0.0
@@ -72,8 +63,8 @@ class UsageMeter:
             "cpu": round(self._cpu, 2),
         }
 
-    def report(self) -> Row:
-        """Return the node's detailed resource usage (``NodeUsage``), and reset the longest event loop stall."""
+    def report(self) -> rows.NodeUsage:
+        """Return the node's detailed resource usage, and reset the longest event loop stall."""
         log = self._replication.log
         stats = log.stats()
         memory = resident_bytes()
@@ -90,8 +81,7 @@ class UsageMeter:
         parts["other"] = max(0, memory - sum(parts.values()))
         now = self._scheduler.now()
         longest, self._scheduler.longest_turn = self._scheduler.longest_turn, 0.0
-        return row_of(
-            rows.NodeUsage,
+        return rows.NodeUsage(
             **self.metrics(),
             node=self._local.me.name,
             memory=memory,
@@ -118,7 +108,7 @@ class UsageMeter:
         )
 
 
-class Statistics:
+class Statistics(Component):
     """Collects the statistics of this node for the node listing."""
 
     def __init__(
@@ -132,20 +122,9 @@ class Statistics:
         repairs: Repairs,
         disk_scan: DiskScan,
     ) -> None:
-        self._metadata = cluster.metadata
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._clock = cluster.clock
-        self._directory = cluster.directory
-        self._peers = cluster.peers
-        self._replication = cluster.replication
-        self._queues = messaging.queues
+        super().__init__(cluster, messaging)
         self._isolation = isolation
-        self._alarms = messaging.alarms
         self._disks = disks
-        self._broker = messaging.broker
-        self._sockets = messaging.sockets
-        self._listener_config = messaging.listener_config
         self._draining = draining
         self._catch_up = CatchUp()
         self.usage = usage
@@ -262,11 +241,7 @@ class Statistics:
         return not self._catch_up.is_done
 
     def _is_drain_pending(self) -> bool:
-        draining = self._draining
-        return (
-            draining.is_requested
-            and not rows.parse_row(rows.DrainStatus, draining.progress(self._local.me.id, 0)).done
-        )
+        return self._draining.is_requested and not self._draining.progress(self._local.me.id, 0).done
 
     def clients(self) -> dict[str, dict[str, int]]:
         """Count this node's connections by vhost and by user, and its channels by user."""

@@ -6,22 +6,20 @@ import asyncio
 import os
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from brokers.engine.config import cluster_bind_addresses
+from brokers.engine.control import api
 from brokers.engine.control.overview_rows import Listener, NodeDetails, Traffic
-from brokers.engine.control.params import Params
-from brokers.engine.control.rows import Row, row_of
+from brokers.engine.management.base import ManagementApi
 from brokers.engine.management.clients import FIRST_SAMPLE_INTERVAL_S, MIN_SAMPLE_INTERVAL_S
-from brokers.engine.node.cluster.rpc import Api
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.counters import Rates
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
     from brokers.engine.management.cluster_view import ClusterRows
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
     from brokers.engine.node.listeners.amqp import AmqpListener
 
 SAMPLE_MAX_AGE_S = 90.0
@@ -49,26 +47,21 @@ class _CounterRates:
         return dict(zip(counts, zip(counts.values(), self._rates.now(), strict=True), strict=True))
 
 
-class OverviewApi(Api):
+class OverviewApi(ManagementApi):
     """Read-only methods. Their statistics are computed on request, and cost nothing otherwise."""
 
     def __init__(
         self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener, view: ClusterRows
     ) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._calls = cluster.calls
-        self._broker = messaging.broker
+        super().__init__(cluster, messaging)
         self._listener = listener
-        self._listener_config = messaging.listener_config
         self._view = view
         self._rates: dict[str | None, _CounterRates] = {}
         """By virtual host. The key None holds the churn rates."""
         self._requested_at = -SAMPLE_MAX_AGE_S
         self._sampling = asyncio.Lock()
 
-    async def do_overview(self, params: Params) -> object:
+    async def do_overview(self, command: api.GetOverview) -> api.Overview:
         # The default exchange is not stored.
         exchanges = {vhost.name: len(vhost.exchanges) + 1 for vhost in self._state.application_vhosts()}
         return {
@@ -78,14 +71,14 @@ class OverviewApi(Api):
             "default_queue_type": self._broker.default_queue_type,
         }
 
-    async def do_node_details(self, params: Params) -> object:
-        answers, _ = await self._calls.call_all("node_details_here", {})
+    async def do_node_details(self, command: api.ListNodeDetails) -> list[NodeDetails]:
+        answers, _ = await self._calls.call_all(api.NodeDetailsHere())
         return list(answers.values())
 
-    async def do_node_details_here(self, params: Params) -> object:
+    async def do_node_details_here(self, command: api.NodeDetailsHere) -> NodeDetails:
         return self._details()
 
-    def _details(self) -> Row:
+    def _details(self) -> NodeDetails:
         me, tls = self._local.me, self._listener_config.tls
         listeners = [
             Listener("amqp/ssl", host, port, True, str(tls.settings.cert), tls.valid_until)
@@ -97,21 +90,20 @@ class OverviewApi(Api):
             Listener("clustering", address, me.peer, bool(me.certificate))
             for address in cluster_bind_addresses(me.host)
         ]
-        return row_of(
-            NodeDetails,
+        return NodeDetails(
             node=me.name,
-            listeners=[asdict(listener) for listener in listeners],
+            listeners=listeners,
             connections_limit=self._listener_config.max_connections,
             processors=os.cpu_count() or 1,
             data_dir=str(self._local.config.data_dir(me.name)),
             auth_mechanisms=self._listener_config.connection.mechanisms,
         )
 
-    async def do_traffic(self, params: Params) -> object:
-        answers, _ = await self._calls.call_all("traffic_here", {})
+    async def do_traffic(self, command: api.GetTraffic) -> list[Traffic]:
+        answers, _ = await self._calls.call_all(api.TrafficHere())
         return list(answers.values())
 
-    async def do_traffic_here(self, params: Params) -> object:
+    async def do_traffic_here(self, command: api.TrafficHere) -> Traffic:
         async with self._sampling:
             interval_s = MIN_SAMPLE_INTERVAL_S
             if self._scheduler.now() - self._requested_at >= SAMPLE_MAX_AGE_S:
@@ -122,7 +114,7 @@ class OverviewApi(Api):
             self._requested_at = self._scheduler.now()
             return await self._traffic(interval_s)
 
-    async def _traffic(self, min_interval_s: float) -> Row:
+    async def _traffic(self, min_interval_s: float) -> Traffic:
         counters, current_rates = self._broker.counters, {}
 
         def measure(key: str | None, counts: Mapping[str, int]) -> dict[str, tuple[int, float]]:
@@ -153,4 +145,4 @@ class OverviewApi(Api):
                 "consumers": sum(len(channel.consumers) for channel in channels),
             }
         self._rates = current_rates
-        return row_of(Traffic, node=self._local.me.name, churn=churn, vhosts=vhosts, clients=clients)
+        return Traffic(node=self._local.me.name, churn=churn, vhosts=vhosts, clients=clients)

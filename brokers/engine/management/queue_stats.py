@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from brokers.engine.control.rows import (
     Queue,
@@ -32,13 +32,12 @@ from brokers.engine.core.queue.retention import downsample
 from brokers.engine.core.queue.settings import QueueSettings
 from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session.leader import QueueLeader
+from brokers.engine.management.base import Component
 from brokers.engine.management.gate_stats import gate_row
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.counters import RATE_HOLD_S, QueueCounts, Rates, queue_counts
 from brokers.engine.node.queues.fences import Guard
 from brokers.engine.node.queues.replicas import DurableReplica, QueueReplica
-
-if TYPE_CHECKING:
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 MAX_LOG_SAMPLES = 256
 AGE_RESOLUTIONS = ((1.0, 0.1), (5.0, 1.0), (60.0, 5.0), (600.0, 60.0), (3600.0, 300.0), (86_400.0, 600.0))
@@ -142,17 +141,11 @@ class _QueueStats:
         self.row: Row = {}
 
 
-class QueueRows:
+class QueueRows(Component):
     """Builds and caches the statistics of the queues that this node leads."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
-        self._metadata = cluster.metadata
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._replication = cluster.replication
-        self._queues = messaging.queues
-        self._broker = messaging.broker
+        super().__init__(cluster, messaging)
         self._stats: dict[int, _QueueStats] = {}
         self._refresh_at: dict[int, float] = {}
         """The time at which each row changes without any event: a rate expires, a replica catches up, or

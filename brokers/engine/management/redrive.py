@@ -13,10 +13,11 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from brokers.engine.control import api
 from brokers.engine.control.dead_letter_causes import last_death
-from brokers.engine.control.params import Params, flag, names, number, optional_text, table, text
+from brokers.engine.control.message_rows import Message
 from brokers.engine.control.protocol import (
     ControlError,
     bad_params,
@@ -44,18 +45,16 @@ from brokers.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.engine.core.routing.router import dead_letter_targets
 from brokers.engine.core.routing.router import route as find_queues
 from brokers.engine.core.session.leader import QueueLeader
+from brokers.engine.management.base import LeaderQueue, ManagementApi
 from brokers.engine.management.browse import MAX_SCANNED_MESSAGES, SEARCH_TIME_LIMIT_S, BrowseSelection, scan
 from brokers.engine.management.history import StoredMessage, position_at
 from brokers.engine.management.publisher import ConfirmedPublisher
-from brokers.engine.node.cluster.rpc import LeaderApi, LeaderQueue, LeaderRouter, at_leader, check_exists
+from brokers.engine.node.cluster.rpc import check_exists
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
     from brokers.engine.node.queues.replicas import QueueReplica
-    from brokers.engine.node.scheduler import Scheduler
 
 MAX_BATCH_MESSAGES = 2000
 MAX_BATCH_BYTES = 4 << 20
@@ -66,103 +65,57 @@ POLL_INTERVAL_S = 0.002
 """Interval between checks of whether a settlement is committed."""
 
 
-@dataclass(frozen=True, slots=True)
-class RedriveOptions:
-    """Specifies how the messages of a batch are redriven or discarded."""
-
-    run: str
-    """The ID of the redrive operation, which all of its batches share."""
-    discard: bool = False
-    queue: str | None = None
-    """The target queue. Messages keep the exchange and routing key of their original publish."""
-    exchange: str | None = None
-    """The target exchange. Without ``queue`` and ``exchange``, messages return to their source queues."""
-    key: str | None = None
-    """The routing key for ``exchange``, or None to keep each message's own."""
-    allowed_origins: frozenset[str] | None = None
-    """The only queues that messages may be returned to, or None for any."""
-    may_be_duplicate: bool = False
-    edit: Mapping[str, Any] | None = None
-
-
 @dataclass(slots=True)
 class RedriveBatch:
     """A batch of dead letters that is being redriven or discarded, or has finished."""
 
-    first: int
-    options: RedriveOptions
+    command: api.Discard
+    """The command that started the batch, which may be a ``Redrive``."""
     leader: QueueLeader
     target_groups: set[int] = field(default_factory=set)
     """The Raft group IDs of the queues to which the batch's messages were published."""
-    task: asyncio.Task[dict[str, Any]] = field(init=False)
+    task: asyncio.Task[api.Batch] = field(init=False)
 
 
-class RedriveApi(LeaderApi):
+class RedriveApi(ManagementApi):
     """Redrive methods. They run on the leader, because only the leader can reserve messages."""
 
-    def __init__(
-        self, metadata: Metadata, router: LeaderRouter, local: LocalNode, scheduler: Scheduler, queues: Queues
-    ) -> None:
-        super().__init__(metadata, router)
-        self._local = local
-        self._scheduler = scheduler
-        self._queues = queues
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
         self._batches: dict[int, RedriveBatch] = {}
         """The latest batch of each queue that this node leads."""
         self._reservations = 0
 
-    @at_leader
-    async def do_redrive(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
-        exchange, target_queue = optional_text(params, "exchange"), optional_text(params, "to_queue")
-        check_exists(self._vhost(params), queue=target_queue, exchange=exchange or None)
-        edit = None if params.get("edit") is None else table(params, "edit")
-        if edit is not None and len(params.get("positions") or ()) != 1:
+    async def do_redrive(self, command: api.Redrive, queue: LeaderQueue) -> api.Batch:
+        check_exists(self._vhost(command.vhost), queue=command.to_queue, exchange=command.exchange or None)
+        if command.edit is not None and len(command.positions or ()) != 1:
             raise bad_params("only a single message can be edited; specify exactly one position")
-        origins = None if params.get("allowed_origins") is None else names(params, "allowed_origins")
-        options = RedriveOptions(
-            text(params, "run"),
-            queue=target_queue,
-            exchange=exchange,
-            key=optional_text(params, "routing_key"),
-            allowed_origins=None if origins is None else frozenset(origins),
-            may_be_duplicate=flag(params, "may_be_duplicate", False),
-            edit=edit,
-        )
-        return await self._run_batch(params, queue, options)
+        return await self._run_batch(command, queue)
 
-    @at_leader
-    async def do_discard(self, params: Params, queue: LeaderQueue) -> dict[str, Any]:
-        return await self._run_batch(params, queue, RedriveOptions(text(params, "run"), discard=True))
+    async def do_discard(self, command: api.Discard, queue: LeaderQueue) -> api.Batch:
+        return await self._run_batch(command, queue)
 
-    @at_leader
-    async def do_count_returned(self, params: Params, queue: LeaderQueue) -> dict[str, int]:
-        """Count the messages of the redrive ``run`` that were dead-lettered again into this queue.
-
-        Counting starts at position ``from`` or time ``since`` (ms). Return the count (``returned``) and the
-        position reached (``watched``).
-        """
-        first = number(params, "from", -1)
-        if first < 0:
-            first = position_at(queue.replica, number(params, "since", low=0))
-        count, watched = await _count_returned(queue.replica, first, text(params, "run"))
+    async def do_count_returned(self, command: api.CountReturned, queue: LeaderQueue) -> api.Returned:
+        first = command.first if command.first >= 0 else position_at(queue.replica, command.since)
+        count, watched = await _count_returned(queue.replica, first, command.run)
         return {"returned": count, "watched": watched}
 
-    async def _run_batch(self, params: Params, queue: LeaderQueue, options: RedriveOptions) -> dict[str, Any]:
+    async def _run_batch(self, command: api.Discard, queue: LeaderQueue) -> api.Batch:
         info, replica, leader = queue
         if info.type == DELAY_QUEUE:
             raise bad_params(
                 "the messages of a delayed exchange cannot be redriven; use the control call 'release_delayed' to "
                 "release them"
             )
-        selection = BrowseSelection.parse(params)
+        selection = BrowseSelection.parse(command)
         batch = self._batches.get(info.group)
         if batch is not None and batch.leader is not leader:
             batch = None
-        if batch is None or (batch.options.run, batch.first) != (options.run, selection.first):
+        if batch is None or (batch.command.run, batch.command.first) != (command.run, command.first):
             if batch is not None and not batch.task.done():
                 raise too_busy(f"another redrive of queue {info.name!r} is in progress; try again shortly")
-            count = min(number(params, "count", 100, low=1), MAX_BATCH_MESSAGES)
-            batch = RedriveBatch(selection.first, options, leader)
+            count = min(command.count, MAX_BATCH_MESSAGES)
+            batch = RedriveBatch(command, leader)
             work = self._process(batch, info, replica, selection, count)
             batch.task = asyncio.get_running_loop().create_task(work)
             self._batches[info.group] = batch
@@ -173,13 +126,12 @@ class RedriveApi(LeaderApi):
                 "queue until they are"
             )
         try:
-            result = dict(batch.task.result())
+            result = batch.task.result().copy()
         except ControlError:
             del self._batches[info.group]
             raise
-        watched = number(params, "watch", -1)
-        if watched >= 0:
-            result["returned"], result["watched"] = await _count_returned(replica, watched, options.run)
+        if command.watch >= 0:
+            result["returned"], result["watched"] = await _count_returned(replica, command.watch, command.run)
         return result
 
     # -- batches --------------------------------------------------------------------------------------
@@ -191,11 +143,11 @@ class RedriveApi(LeaderApi):
         replica: QueueReplica,
         selection: BrowseSelection,
         count: int,
-    ) -> dict[str, Any]:
+    ) -> api.Batch:
         messages, next_position = await collect_batch(replica, selection, count)
         self._reservations += 1
         key = (self._local.me.id, -self._reservations)
-        leader = batch.leader
+        leader, redrive = batch.leader, batch.command if isinstance(batch.command, api.Redrive) else None
         check_leader(replica, leader)
         reservation = ConsumerState(key, 0, is_stopped=True)
         positions = [m.position for m in messages if m.position not in replica.state.dying]
@@ -204,13 +156,13 @@ class RedriveApi(LeaderApi):
         try:
             reserved = [message for message in messages if message.position in reservation.unsettled]
             skipped[coded_text(TextCode.SKIPPED_UNACKED)] = len(messages) - len(reserved)
-            originals: list[dict[str, Any]] = []
-            if batch.options.discard:
+            originals: list[Message] = []
+            if redrive is None:
                 done = [message.position for message in reserved]
             else:
-                done = await self._publish(batch, info, replica, reserved, skipped, originals)
+                done = await self._publish(batch, redrive, info, replica, reserved, skipped, originals)
             check_leader(replica, leader)
-            await self._settle(replica, leader, key, done, batch.options)
+            await self._settle(replica, leader, key, done, is_discard=redrive is None)
         finally:
             if replica.leader is leader:
                 leader.dispatcher.detach(key)
@@ -222,7 +174,7 @@ class RedriveApi(LeaderApi):
             "kept_codes": {reason: code_fields(reason) for reason in +skipped},
             "originals": originals,
             "reached": await self._dead_letter_queues(batch, info),
-            "may_be_duplicate": batch.options.may_be_duplicate,
+            "may_be_duplicate": redrive is not None and redrive.may_be_duplicate,
         }
 
     async def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:
@@ -242,11 +194,12 @@ class RedriveApi(LeaderApi):
     async def _publish(
         self,
         batch: RedriveBatch,
+        options: api.Redrive,
         info: QueueInfo,
         replica: QueueReplica,
         messages: list[StoredMessage],
         skipped: Counter[str],
-        originals: list[dict[str, Any]],
+        originals: list[Message],
     ) -> list[int]:
         """Publish the messages, and return the positions of those that all target queues confirmed."""
         publisher, pacer = ConfirmedPublisher(self._queues), Pacer()
@@ -257,10 +210,10 @@ class RedriveApi(LeaderApi):
             while not self._queues.can_route():
                 await asyncio.sleep(POLL_INTERVAL_S)
                 check_leader(replica, batch.leader)
-            if batch.options.edit is not None:
+            if options.edit is not None:
                 originals.append({**original_as_json(*message[2:]), "position": message.position})
             try:
-                queues, route, header, body = self._prepare(batch.options, info, message)
+                queues, route, header, body = self._prepare(options, info, message)
             except _SkipMessage as reason:
                 skipped[reason.args[0]] += 1
                 continue
@@ -281,7 +234,7 @@ class RedriveApi(LeaderApi):
         return [position for position in published if position not in publisher.rejected]
 
     def _prepare(
-        self, options: RedriveOptions, info: QueueInfo, message: StoredMessage
+        self, options: api.Redrive, info: QueueInfo, message: StoredMessage
     ) -> tuple[tuple[QueueInfo, ...], bytes, bytes, bytes]:
         """Return a message's target queues, route, header and body. Raise ``_SkipMessage`` if it has none."""
         vhost = self._state.vhosts[info.vhost]
@@ -296,7 +249,7 @@ class RedriveApi(LeaderApi):
             header, info.name, message.position, options.run, may_be_duplicate=options.may_be_duplicate
         )
         if options.exchange is None:
-            name = options.queue if options.queue is not None else (origin and origin.queue) or None
+            name = options.to_queue if options.to_queue is not None else (origin and origin.queue) or None
             if name is None:
                 raise _SkipMessage(coded_text(TextCode.SKIPPED_NO_SOURCE))
             if options.allowed_origins is not None and name not in options.allowed_origins:
@@ -305,11 +258,13 @@ class RedriveApi(LeaderApi):
             if target_queue is None:
                 source_deleted = coded_text(TextCode.SKIPPED_SOURCE_DELETED, name=repr(name))
                 raise _SkipMessage(
-                    coded_text(TextCode.SKIPPED_UNROUTABLE) if options.queue is not None else source_deleted
+                    coded_text(TextCode.SKIPPED_UNROUTABLE)
+                    if options.to_queue is not None
+                    else source_deleted
                 )
             route = message.route if origin is None else _route(origin.exchange, origin.routing_key)
             return (target_queue,), route, header, body
-        key = options.key
+        key = options.routing_key
         if key is None:
             key = origin.routing_key if origin is not None else split_route(message.route)[1]
         if options.exchange != DEFAULT_EXCHANGE and options.exchange not in vhost.exchanges:
@@ -329,17 +284,16 @@ class RedriveApi(LeaderApi):
         leader: QueueLeader,
         key: tuple[int, int],
         positions: list[int],
-        options: RedriveOptions,
+        *,
+        is_discard: bool,
     ) -> None:
         """Remove redriven or discarded messages from the dead-letter queue, and wait for the commit."""
         settled = leader.dispatcher.settle(key, to_runs(positions))
         if not settled:
             return
-        leader.recorder.record(
-            MessageEvent.DISCARDED if options.discard else MessageEvent.REDRIVEN, None, settled
-        )
+        leader.recorder.record(MessageEvent.DISCARDED if is_discard else MessageEvent.REDRIVEN, None, settled)
         leader.limits.pending_removals.append(
-            (SettleOutcome.PURGE if options.discard else SettleOutcome.ACK, settled)
+            (SettleOutcome.PURGE if is_discard else SettleOutcome.ACK, settled)
         )
         self._queues.schedule_leader(replica)
         last = settled[-1][1] - 1

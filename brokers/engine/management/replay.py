@@ -11,18 +11,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Any, Final, Literal
 
+from brokers.engine.control import api
 from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.control.message_codec import message_to_json
+from brokers.engine.control.message_codec import message_to_json, parse_search
 from brokers.engine.control.message_rows import Message, Replay
-from brokers.engine.control.params import Params, flag, number, optional_text, search, table, text
 from brokers.engine.control.protocol import ControlError, bad_params, not_found, too_busy, unavailable
 from brokers.engine.control.republishing import REPLAYED_FROM
-from brokers.engine.control.rows import Row, row_of
 from brokers.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.engine.core.amqp.properties import property_offset
 from brokers.engine.core.amqp.routes import join_route, split_route
@@ -35,34 +34,18 @@ from brokers.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.engine.core.queue.priorities import PRIORITY_FLAG
 from brokers.engine.core.routing.consistent_hash import lazy_headers
 from brokers.engine.core.routing.router import route as find_queues
+from brokers.engine.management.base import Component, LeaderQueue, ManagementApi
 from brokers.engine.management.history import (
-    DEFAULT_PREVIEW_BYTES,
     HistoryScan,
     StoredMessage,
     oldest_position,
     position_at,
 )
 from brokers.engine.management.publisher import ConfirmedPublisher
-from brokers.engine.node.cluster.rpc import (
-    Api,
-    Calls,
-    LeaderApi,
-    LeaderQueue,
-    LeaderRouter,
-    at_leader,
-    check_exists,
-)
+from brokers.engine.node.cluster.rpc import Calls, check_exists
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.pacing import Pacer
 from brokers.engine.node.queues.replicas import QueueReplica
-
-if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.alarms import Alarms
-    from brokers.engine.node.layers import ClusterLayer, MessagingLayer
-    from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
-
 
 LEASE_DURATION_S: Final = 120
 LEASE_RENEW_INTERVAL_S: Final = 10.0
@@ -71,8 +54,7 @@ MAX_LEASES_PER_QUEUE: Final = 100
 
 async def hold_retention(calls: Calls, info: QueueInfo, owner: str, first: int, seconds: int) -> None:
     """Make all replicas retain the messages from ``first`` on for ``seconds``. 0 releases the lease."""
-    params = {"group": info.group, "owner": owner, "first": first, "seconds": seconds}
-    _, unresponsive = await calls.call_all("replay_hold", params)
+    _, unresponsive = await calls.call_all(api.HoldReplay(info.group, owner, first, seconds))
     if unresponsive:
         _log.info(
             "%s did not acknowledge the retention lease of replay %s on queue %r; it may discard "
@@ -83,30 +65,23 @@ async def hold_retention(calls: Calls, info: QueueInfo, owner: str, first: int, 
         )
 
 
-class RetentionLeaseApi(Api):
+class RetentionLeaseApi(ManagementApi):
     """Retention leases, which keep the messages that a replay has yet to read on every replica.
 
     A job renews its lease every few seconds with its current cursor. If the job or its node stops, the lease
     expires, but it lasts long enough for another node to resume the job.
     """
 
-    def __init__(self, metadata: Metadata, scheduler: Scheduler, queues: Queues) -> None:
-        super().__init__(metadata)
-        self._scheduler = scheduler
-        self._queues = queues
-
-    async def do_replay_hold(self, params: Params) -> object:
-        replica = self._queues.replicas.get(number(params, "group", low=0))
-        owner, first = text(params, "owner"), number(params, "first", low=0)
-        seconds = number(params, "seconds", low=0)
+    async def do_replay_hold(self, command: api.HoldReplay) -> None:
+        replica = self._queues.replicas.get(command.group)
+        owner, first, seconds = command.owner, command.first, command.seconds
         if seconds > LEASE_DURATION_S:
             raise bad_params(f"a lease can last at most {LEASE_DURATION_S} s, not {seconds}")
         if replica is None:
-            return {}
+            return
         if len(replica.holds) >= MAX_LEASES_PER_QUEUE and owner not in replica.holds:
             raise too_busy(f"{MAX_LEASES_PER_QUEUE} replays are already reading this queue; try again later")
         replica.hold(first, self._scheduler.now() + seconds, owner)
-        return {}
 
 
 MAX_IN_FLIGHT_MESSAGES = 1000
@@ -145,31 +120,22 @@ class Destination:
         return join_route(exchange, key), find_queues(vhost, exchange, key, lazy_headers(message.header))
 
 
-class ReplayJob:
+class ReplayJob(Component):
     """A running replay. It stops at the first message that a full queue rejects."""
 
     def __init__(
         self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
         job_id: str,
         source: QueueInfo,
         replica: QueueReplica,
         selection: tuple[int, int, HistoryFilter],
         destination: Destination,
         rate: float,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        calls: Calls,
-        queues: Queues,
-        alarms: Alarms,
     ) -> None:
         """``selection`` is (first position, end position, filter). ``rate`` is messages per second, or 0."""
-        self._metadata = metadata
-        self._local = local
-        self._scheduler = scheduler
-        self._calls = calls
-        self._queues = queues
-        self._alarms = alarms
+        super().__init__(cluster, messaging)
         first, end, criteria = selection
         self.id = job_id
         self.state: JobState = "running"
@@ -181,12 +147,11 @@ class ReplayJob:
         self._source = source
         self._replica = replica
         self._scan = HistoryScan(replica, first, end, criteria)
-        self._first = first
         self._read_position = first
         """All messages before this position have been published or skipped. Some may be unconfirmed."""
         self._destination = destination
         self._rate = rate
-        self._publisher = ConfirmedPublisher(queues)
+        self._publisher = ConfirmedPublisher(self._queues)
         self._is_canceled = False
         self._last_polled_at = self._scheduler.now()
         self._task = asyncio.create_task(self._run())
@@ -199,11 +164,11 @@ class ReplayJob:
         """
         return self._publisher.first_unconfirmed(default=self._read_position)
 
-    def report(self) -> Row:
+    def report(self) -> Replay:
         """Return the job's status, and reset its ``UNPOLLED_TIMEOUT_S`` timer."""
         self._last_polled_at = self._scheduler.now()
-        row = row_of(
-            Replay,
+        return Replay(
+            id=self.id,
             node=self._local.me.name,
             state=self.state,
             cursor=self.cursor,
@@ -214,7 +179,6 @@ class ReplayJob:
             waiting=self.waiting,
             error=self.error,
         )
-        return {"id": self.id, "first": self._first, **row}
 
     async def cancel(self, timeout_s: float) -> None:
         """Stop publishing, and wait up to ``timeout_s`` for the in-flight messages."""
@@ -361,33 +325,26 @@ CANCEL_TIMEOUT_S = 4.0
 """How long a canceled job waits for the confirms of its in-flight messages."""
 
 
-class ReplayApi(LeaderApi):
+class ReplayApi(ManagementApi):
     """Replay methods. A job starts on the queue's leader, and stays on that node if the leader changes."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, router: LeaderRouter) -> None:
-        super().__init__(cluster.metadata, router)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._peers = cluster.peers
-        self._calls = cluster.calls
-        self._queues = messaging.queues
-        self._alarms = messaging.alarms
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._new_job = partial(ReplayJob, cluster, messaging)
         self._jobs: dict[str, ReplayJob] = {}
 
     # -- methods --------------------------------------------------------------------------------------
 
-    @at_leader
-    async def do_replay_plan(self, params: Params, queue: LeaderQueue) -> object:
-        criteria = _filter(params)
-        if params.get("to_queue") is not None or params.get("to_exchange") is not None:
-            self._destination(params)
+    async def do_replay_plan(self, command: api.PlanReplay, queue: LeaderQueue) -> api.ReplayPlan:
+        criteria = _filter(command)
+        if command.to_queue is not None or command.to_exchange is not None:
+            self._destination(command)
         replica = queue.replica
-        first, end = _range(replica, params)
-        begin = max(first, number(params, "from", first, low=0))
-        preview = min(number(params, "preview", 0, low=0), MAX_PREVIEW)
+        first, end = _range(replica, command)
+        begin = max(first, command.resume_at)
+        preview = min(command.preview, MAX_PREVIEW)
         gaps: dict[int, str] = {}
-        summary, reads_all = _Summary(), flag(params, "inspect", False) or not criteria.matches_all
+        summary, reads_all = _Summary(), command.inspect or not criteria.matches_all
         history = HistoryScan(replica, begin, end, criteria, gaps)
         previews = await _scan(history, summary, preview, reads_all=reads_all)
         count, size, at = summary.inspected, summary.bytes, history.position
@@ -407,53 +364,40 @@ class ReplayApi(LeaderApi):
             "summary": summary.as_json(),
         }
 
-    @at_leader
-    async def do_replay_start(self, params: Params, queue: LeaderQueue) -> object:
+    async def do_replay_start(self, command: api.StartReplay, queue: LeaderQueue) -> Replay:
         info, replica, _ = queue
-        criteria = _filter(params)
-        job_id = text(params, "id")
-        destination = self._destination(params)
-        rate = number(params, "rate", 0, low=0)
+        criteria = _filter(command)
+        job_id = command.id
+        destination = self._destination(command)
+        rate = command.rate
         running = self._jobs.get(job_id)
         if running is not None and running.state == "running":
             return running.report()
-        first, end = number(params, "first", low=0), number(params, "end", low=0)
+        first, end = command.first, command.end
         if end > replica.state.next_position:
             raise bad_params(
                 f"'end' is {end}, but queue {info.name!r} has received only "
                 f"{replica.state.next_position} messages"
             )
         self._prune_finished_jobs()
-        job = ReplayJob(
-            job_id,
-            info,
-            replica,
-            (first, end, criteria),
-            destination,
-            rate,
-            self._metadata,
-            self._local,
-            self._scheduler,
-            self._calls,
-            self._queues,
-            self._alarms,
+        job = self._jobs[job_id] = self._new_job(
+            job_id, info, replica, (first, end, criteria), destination, rate
         )
-        self._jobs[job_id] = job
         return job.report()
 
-    async def do_replay_status(self, params: Params) -> object:
-        return await self._call_job_node("replay_status", params)
+    async def do_replay_status(self, command: api.GetReplayStatus) -> Replay:
+        return await self._call_job_node(command)
 
-    async def do_replay_cancel(self, params: Params) -> object:
-        return await self._call_job_node("replay_cancel", params, cancel=True)
+    async def do_replay_cancel(self, command: api.CancelReplay) -> Replay:
+        return await self._call_job_node(command)
 
-    async def _call_job_node(self, method: str, params: Params, *, cancel: bool = False) -> object:
-        node_name, job_id = text(params, "node"), text(params, "id")
+    async def _call_job_node(self, command: api.GetReplayStatus) -> Replay:
+        node_name, job_id = command.node, command.id
         if node_name == self._local.me.name:
             job = self._jobs.get(job_id)
             if job is None:
                 raise not_found(f"{node_name} has not run replay {job_id!r} since it started")
-            if cancel:
+            if isinstance(command, api.CancelReplay):
                 await job.cancel(CANCEL_TIMEOUT_S)
             return job.report()
         peer = next(
@@ -461,15 +405,15 @@ class ReplayApi(LeaderApi):
         )
         if peer is None:
             raise unavailable(f"{node_name} is unreachable from {self._local.me.name}")
-        return await self._calls.call_node(peer, method, params)
+        return await self._calls.call_node(peer, command)
 
-    def _destination(self, params: Params) -> Destination:
-        vhost_name = text(params, "to_vhost", text(params, "vhost", "/"))
-        queue, exchange = optional_text(params, "to_queue"), optional_text(params, "to_exchange")
-        key = optional_text(params, "to_routing_key")
+    def _destination(self, command: api.ReplayRequest[Any]) -> Destination:
+        vhost_name = command.vhost if command.to_vhost is None else command.to_vhost
+        queue, exchange = command.to_queue, command.to_exchange
+        key = command.to_routing_key
         if (queue is None) == (exchange is None):
             raise bad_params("specify exactly one of 'to_queue' and 'to_exchange'")
-        check_exists(self._vhost({"vhost": vhost_name}), queue=queue, exchange=exchange or None)
+        check_exists(self._vhost(vhost_name), queue=queue, exchange=exchange or None)
         if key is not None and len(key.encode("utf-8", "surrogateescape")) > 255:
             raise bad_params("'to_routing_key' is longer than 255 bytes")
         return Destination(vhost_name, queue, exchange, key)
@@ -505,7 +449,7 @@ class _Summary:
         self.priorities.add(0 if place is None else message.header[place])
         self.has_deduplication_header |= DEDUPLICATION_HEADER.encode() in message.header
 
-    def as_json(self) -> Row:
+    def as_json(self) -> api.ReplaySummary:
         return {
             "inspected": self.inspected,
             "counts": self.counts,
@@ -529,26 +473,22 @@ async def _scan(history: HistoryScan, summary: _Summary, preview: int, *, reads_
 
 
 def _preview(message: StoredMessage) -> Message:
-    row = message_to_json(message.route, message.header, message.body, DEFAULT_PREVIEW_BYTES)
+    row = message_to_json(message.route, message.header, message.body, api.DEFAULT_PREVIEW_BYTES)
     return {**row, "position": message.position, "at": message.stamp / 1000}
 
 
-def _range(replica: QueueReplica, params: Params) -> tuple[int, int]:
+def _range(replica: QueueReplica, command: api.PlanReplay) -> tuple[int, int]:
     """Return the [first, end) queue positions that a replay requests, limited to the retained messages."""
     low, high = oldest_position(replica.state), replica.state.next_position
-    first = low if params.get("first") is None else number(params, "first", low=0)
-    end = high if params.get("end") is None else number(params, "end", low=0)
-    if params.get("since") is not None:
-        first = max(first, position_at(replica, number(params, "since", low=0)))
-    if params.get("until") is not None:
-        end = min(end, position_at(replica, number(params, "until", low=0)))
+    first = low if command.first is None else command.first
+    end = high if command.end is None else command.end
+    if command.since is not None:
+        first = max(first, position_at(replica, command.since))
+    if command.until is not None:
+        end = min(end, position_at(replica, command.until))
     first = max(low, min(first, high))
     return first, max(first, min(end, high))
 
 
-def _filter(params: Params) -> HistoryFilter:
-    headers = table(params, "match_headers", {})
-    if not all(isinstance(value, str) for value in headers.values()):
-        raise bad_params(f"the values of 'match_headers' must be strings, not {headers!r:.200}")
-    header_values: Mapping[str, str] = {name: str(value) for name, value in headers.items()}
-    return HistoryFilter(text(params, "match_key", ""), header_values, search(params))
+def _filter(command: api.ReplayRequest[Any]) -> HistoryFilter:
+    return HistoryFilter(command.match_key, command.match_headers, parse_search(command.search))

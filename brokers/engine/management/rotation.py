@@ -19,23 +19,23 @@ import logging
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from brokers.engine import machine_keys
 from brokers.engine.config import ROTATIONS, SECRET_BYTES, ClusterConfig, ConfigError
-from brokers.engine.control.params import Params, number, table, text
+from brokers.engine.control import api
 from brokers.engine.control.protocol import bad_params, conflict, no_quorum
 from brokers.engine.core.metadata import commands
 from brokers.engine.credentials import Credential, Rotation, fingerprint
 from brokers.engine.files import locked, remove_durably, write_atomically
-from brokers.engine.node.cluster.rpc import Api, Committer
+from brokers.engine.management.base import ManagementApi
+from brokers.engine.node.cluster.rpc import report_time
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 if TYPE_CHECKING:
     from brokers.engine.control.server import ControlServer
     from brokers.engine.management.attachments import AttachmentsApi
     from brokers.engine.node.cluster.machines import Machines
-    from brokers.engine.node.layers import ClusterLayer
-    from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import Credentials
 
 CATCH_UP_TIMEOUT_S: Final = 10.0
@@ -48,38 +48,28 @@ _VALUE: Final = re.compile(f"[0-9a-f]{{{2 * SECRET_BYTES}}}")
 _log = logging.getLogger(__name__)
 
 
-class RotationApi(Api):
-    """Control API methods for the steps of a credential rotation.
-
-    Each call takes the ``credential``, the rotation's ``id`` and the names of all ``nodes``.
-    """
+class RotationApi(ManagementApi):
+    """Control API methods for the steps of a credential rotation."""
 
     def __init__(
         self,
         cluster: ClusterLayer,
-        committer: Committer,
+        messaging: MessagingLayer,
         credentials: Credentials,
         machines: Machines,
-        broker: NodeBroker,
         control: ControlServer,
         attachments: AttachmentsApi,
     ) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
+        super().__init__(cluster, messaging)
         self._credentials = credentials
-        self._peers = cluster.peers
-        self._lease = cluster.lease
         self._machines = machines
-        self._broker = broker
-        self._commit = committer.commit
         self._control = control
         self._attachments = attachments
         self._folder = self._local.config.folder
         self._reloading = asyncio.Lock()
 
-    async def do_rotation_status(self, params: Params) -> object:
-        """Return the fingerprints of the accepted values, and how many connections use another value."""
-        credential = self._check(params)
+    async def do_rotation_status(self, command: api.RotationStatus) -> api.AcceptedValues:
+        credential = self._check(command)
         if credential is Credential.CONSOLE_PASSWORD:
             values, revoked = (
                 list(self._credentials.console_passwords),
@@ -95,14 +85,10 @@ class RotationApi(Api):
             revoked = len(self._peers.revoked_links()) + len(self._control.revoked_sessions())
         return {"accepted": sorted(set(map(fingerprint, values))), "revoked_connections": revoked}
 
-    async def do_rotation_begin(self, params: Params) -> object:
-        """Start a rotation: also accept the new secret or password ``value``.
-
-        For certificates, generate a new key instead, and return this machine's next certificate.
-        """
-        credential, rotation_id = self._check(params), text(params, "id")
+    async def do_rotation_begin(self, command: api.RotationBegin) -> dict[str, str]:
+        credential, rotation_id = self._check(command), command.id
         is_key = credential is Credential.CERTIFICATES
-        value = "" if is_key else text(params, "value")
+        value = "" if is_key else command.value
         if not is_key and not _VALUE.fullmatch(value):
             raise bad_params(f"'value' must be {SECRET_BYTES} bytes in hexadecimal")
 
@@ -124,31 +110,29 @@ class RotationApi(Api):
         await self._change(begin)
         if not is_key:
             return {}
-        rotation = await asyncio.to_thread(self._rotation, self._local.config, params)
+        rotation = await asyncio.to_thread(self._rotation, self._local.config, command)
         return {"certificate": machine_keys.certificate_in(rotation.new)}
 
-    async def do_rotation_trust(self, params: Params) -> object:
-        """Accept the next ``certificates`` of all machines, by host."""
-        credential, certificates = self._check(params), table(params, "certificates")
+    async def do_rotation_trust(self, command: api.RotationTrust) -> None:
+        credential, certificates = self._check(command), command.certificates
         if credential is not Credential.CERTIFICATES or not all(
-            isinstance(value, str) and machine_keys.is_certificate(value) for value in certificates.values()
+            map(machine_keys.is_certificate, certificates.values())
         ):
             raise bad_params("'certificates' must hold a certificate for each host")
 
         def trust(config: ClusterConfig) -> None:
-            rotation = self._rotation(config, params)
+            rotation = self._rotation(config, command)
             accepted = {*rotation.accepted, *(f"{host} {value}" for host, value in certificates.items())}
             replace(rotation, accepted=sorted(accepted)).save(self._folder, credential)
 
         await self._change(trust)
         await self._attachments.wait_until_refreshed()
-        return {}
 
-    async def do_rotation_activate(self, params: Params) -> object:
-        credential = self._check(params)
+    async def do_rotation_activate(self, command: api.RotationActivate) -> None:
+        credential = self._check(command)
 
         def activate(config: ClusterConfig) -> None:
-            new = self._rotation(config, params).new
+            new = self._rotation(config, command).new
             if credential is Credential.CERTIFICATES:
                 machine_keys.install(self._folder, new)
                 config.with_certificate(machine_keys.certificate_in(new)).save()
@@ -159,16 +143,14 @@ class RotationApi(Api):
         if credential is Credential.CERTIFICATES and self._credentials.links is not None:
             self._local.me = replace(self._local.me, certificate=self._credentials.links.own_certificate)
             addresses = self._local.me.addresses_with_zone(self._state.nodes[self._local.me.id].zone)
-            await self._commit(commands.add_node(self._local.me.name, addresses, self._local.me.id))
+            await self._committer.commit(commands.add_node(self._local.me.name, addresses, self._local.me.id))
         else:
             await self._attachments.wait_until_refreshed()
-        return {}
 
-    async def do_rotation_reconnect(self, params: Params) -> object:
-        """Reconnect to the peers with the new credential, and let calls with the old one finish."""
-        credential = self._check(params)
+    async def do_rotation_reconnect(self, command: api.RotationReconnect) -> None:
+        credential = self._check(command)
         if credential is Credential.CERTIFICATES:
-            certificates = table(params, "certificates")
+            certificates = command.certificates
 
             def has_caught_up() -> bool:
                 return all(
@@ -191,14 +173,13 @@ class RotationApi(Api):
             _log.warning(
                 "Credential rotation: some connections still use the old %s and will be closed", credential
             )
-        return {}
 
-    async def do_rotation_retire(self, params: Params) -> object:
-        credential = self._check(params)
+    async def do_rotation_retire(self, command: api.RotationRetire) -> None:
+        credential = self._check(command)
 
         def retire(config: ClusterConfig) -> None:
             if config.rotation(credential) is not None:  # Else another node on this machine has done it.
-                self._rotation(config, params)
+                self._rotation(config, command)
                 remove_durably(Rotation.path(self._folder, credential))
 
         await self._change(retire)
@@ -211,35 +192,27 @@ class RotationApi(Api):
         for connection in self._broker.logins.revoked_connections():
             connection.close_soon("the console's password was rotated")
         _log.info("Credential rotation: the old %s can no longer be used", credential)
-        return {}
 
-    async def do_rotation_note(self, params: Params) -> object:
-        """Store a ``report`` for the audit log. Any machine may run the console."""
-        report = table(params, "report")
-        await asyncio.to_thread(
-            self._local.config.save_report, ROTATIONS, number(report, "at", low=0), report
-        )
-        return {}
+    async def do_rotation_note(self, command: api.RotationNote) -> None:
+        report = dict(command.report)
+        await asyncio.to_thread(self._local.config.save_report, ROTATIONS, report_time(report), report)
 
-    def _check(self, params: Params) -> Credential:
+    def _check(self, command: api.RotationStep[Any]) -> Credential:
         """Return the credential. Raise ControlError unless the rotation includes every node."""
-        name = text(params, "credential")
-        if name not in list(Credential):
-            raise bad_params(f"'credential' must be one of {', '.join(Credential)}, not {name!r:.80}")
         if not self._local.ready.is_set() or not self._lease.is_valid():
             raise no_quorum(f"{self._local.me.name} is starting or cannot reach a majority")
         members = sorted(info.name for info in self._state.nodes.values())
-        if params.get("nodes") != members:
+        if list(command.nodes) != members:
             raise conflict(
                 f"cannot rotate credentials while a node is joining or leaving: {self._local.me.name} "
                 f"knows the members {', '.join(members)}"
             )
-        return Credential(name)
+        return command.credential
 
     @staticmethod
-    def _rotation(config: ClusterConfig, params: Params) -> Rotation:
-        rotation = config.rotation(Credential(params["credential"]))
-        if rotation is None or rotation.id != text(params, "id"):
+    def _rotation(config: ClusterConfig, command: api.RotationStep[Any]) -> Rotation:
+        rotation = config.rotation(command.credential)
+        if rotation is None or rotation.id != command.id:
             raise conflict("another rotation of this credential has started")
         return rotation
 

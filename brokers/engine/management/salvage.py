@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import asdict
+from dataclasses import replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, cast
 
+from brokers.engine.control import api
 from brokers.engine.control.damage_rows import SalvageResult
-from brokers.engine.control.params import Params, flag, number
 from brokers.engine.control.protocol import ControlError, conflict, not_found
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue import salvage
@@ -23,12 +22,10 @@ from brokers.engine.core.queue.state import QueueState
 from brokers.engine.core.raft.group import REBUILD_TERM_GAP
 from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.engine.core.raft.types import Membership
-from brokers.engine.node.cluster.rpc import Api, queue_from_params
+from brokers.engine.management.base import ManagementApi
+from brokers.engine.node.cluster.rpc import queue_of
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.queues.repairs import MAX_REPORTED_RECORDS, Repairs, describe_lost_record
-
-if TYPE_CHECKING:
-    from brokers.engine.node.layers import ClusterLayer
-    from brokers.engine.node.queues.manager import Queues
 
 CALL_TIMEOUT_S = 3600.0
 """Time for a node to read or copy a whole queue. A node that hangs loses its link much earlier."""
@@ -40,29 +37,22 @@ DISK_RESERVE_SEGMENTS = 4
 _log = logging.getLogger(__name__)
 
 
-class SalvageApi(Api):
+class SalvageApi(ManagementApi):
     """The control API methods that plan and perform a salvage."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, repairs: Repairs) -> None:
-        super().__init__(cluster.metadata)
-        self._local = cluster.local
-        self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
-        self._replication = cluster.replication
-        self._calls = cluster.calls
-        self._queues = queues
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, repairs: Repairs) -> None:
+        super().__init__(cluster, messaging)
         self._repairs = repairs
-        self._tasks: dict[int, asyncio.Task[dict[str, Any]]] = {}
+        self._tasks: dict[int, asyncio.Task[SalvageResult]] = {}
 
-    async def do_salvage_queue(self, params: Params) -> object:
-        """Rebuild a fenced queue from its most complete replica, and return a ``SalvageResult``."""
-        info = queue_from_params(self._state, params)
-        is_dry_run = flag(params, "dry_run", False)
+    async def do_salvage_queue(self, command: api.SalvageQueue) -> SalvageResult:
+        info = queue_of(self._state, command)
+        is_dry_run = command.dry_run
         self._require_unavailable(info)
         plans, unreachable = {}, []
         for node in info.replicas:
             try:
-                plans[node] = await self._call(node, "salvage_plan", {"group": info.group})
+                plans[node] = await self._calls.call_node(node, api.PlanSalvage(info.group), CALL_TIMEOUT_S)
             except ControlError as error:
                 if node in self._directory.live_nodes():
                     raise
@@ -73,7 +63,7 @@ class SalvageApi(Api):
             raise conflict(
                 f"cannot salvage {info.name!r} without a majority of its replicas. Start {', '.join(unreachable)}"
             )
-        if unreachable and not is_dry_run and not flag(params, "force", False):
+        if unreachable and not is_dry_run and not command.force:
             raise conflict(
                 f"cannot salvage {info.name!r}: {', '.join(unreachable)} may have an intact copy. Start it, or "
                 "force the salvage if it is permanently lost"
@@ -83,18 +73,18 @@ class SalvageApi(Api):
             plans,
             key=lambda node: (
                 plans[node]["end"],
-                plans[node]["result"]["is_exact"],
-                -plans[node]["result"]["lost_messages"],
+                plans[node]["result"].is_exact,
+                -plans[node]["result"].lost_messages,
             ),
         )
         result = plans[node]["result"]
         if not is_dry_run:
             self._require_unavailable(info)  # Planning may have found copies.
             term = max(plan["term"] for plan in plans.values())
-            result = await self._call(node, "salvage_replica", {"group": info.group, "term": term})
+            result = await self._calls.call_node(node, api.SalvageReplica(info.group, term), CALL_TIMEOUT_S)
         # A replica that has lost records may have had later messages.
         is_complete = 2 * sum(not plan["is_damaged"] for plan in plans.values()) > len(info.replicas)
-        return {**result, "is_exact": result["is_exact"] and is_complete, "unreachable": unreachable}
+        return replace(result, is_exact=result.is_exact and is_complete, unreachable=tuple(unreachable))
 
     def _require_unavailable(self, info: QueueInfo) -> None:
         if not info.replicas or not self._queues.fences.is_unavailable(info, self._directory.live_nodes()):
@@ -102,11 +92,7 @@ class SalvageApi(Api):
                 f"queue {info.name!r} needs no salvage, because not all of its replicas are fenced"
             )
 
-    async def _call(self, node: int, method: str, params: Params) -> dict[str, Any]:
-        return cast("dict[str, Any]", await self._calls.call_node(node, method, params, CALL_TIMEOUT_S))
-
-    def _fenced_group(self, params: Params) -> int:
-        group = number(params, "group", low=1)
+    def _fenced_group(self, group: int) -> int:
         if not self._replication.multi.has(group) or group not in self._state.by_group:
             raise not_found(f"{self._local.me.name} has no replica of {self._directory.queue_name(group)}")
         if group not in self._queues.fences.local or group in self._tasks:
@@ -116,16 +102,15 @@ class SalvageApi(Api):
             )
         return group
 
-    async def do_salvage_plan(self, params: Params) -> object:
-        """Return what this node can salvage from its replica, and how far its log reaches."""
-        group = self._fenced_group(params)
+    async def do_salvage_plan(self, command: api.PlanSalvage) -> api.ReplicaSalvage:
+        group = self._fenced_group(command.group)
         await self._plan(group)
         await self._repairs.run_round()  # Reading has found all damage, and other replicas may have copies.
-        plan, _ = await self._plan(self._fenced_group(params))
-        status = self._replication.multi.status(self._fenced_group(params))
+        plan, _ = await self._plan(self._fenced_group(command.group))
+        status = self._replication.multi.status(self._fenced_group(command.group))
         return {
             "result": self._result(group, plan),
-            "end": list(self._replication.log.end_of(group)),
+            "end": self._replication.log.end_of(group),
             "term": status.term,
             "is_damaged": status.damaged,
         }
@@ -171,7 +156,7 @@ class SalvageApi(Api):
             return None
         return None if salvage.is_tombstone(entry) else entry
 
-    def _result(self, group: int, plan: salvage.SalvagePlan) -> dict[str, Any]:
+    def _result(self, group: int, plan: salvage.SalvagePlan) -> SalvageResult:
         heads = {fault.index: head for fault, head in self._repairs.heads.items() if fault.group == group}
         records = [
             describe_lost_record(index, runs, heads.get(index, b""))
@@ -179,22 +164,18 @@ class SalvageApi(Api):
         ]
         salvaged = sum(piece.end - piece.first for piece in plan.pieces)
         lost = sum(record.messages or 0 for record in records)
-        return asdict(
-            SalvageResult(
-                self._local.me.name, salvaged, lost, plan.is_exact, tuple(records[:MAX_REPORTED_RECORDS]), ()
-            )
-        )
+        reported = tuple(records[:MAX_REPORTED_RECORDS])
+        return SalvageResult(self._local.me.name, salvaged, lost, plan.is_exact, reported, ())
 
-    async def do_salvage_replica(self, params: Params) -> object:
-        """Rebuild the queue from this node's replica, in a term after ``term``."""
-        group, term = self._fenced_group(params), number(params, "term", low=0)
+    async def do_salvage_replica(self, command: api.SalvageReplica) -> SalvageResult:
+        group, term = self._fenced_group(command.group), command.term
         task = self._tasks[group] = asyncio.create_task(
             self._rebuild(self._state.by_group[group], term + REBUILD_TERM_GAP)
         )
         task.add_done_callback(lambda _: self._tasks.pop(group))
         return await asyncio.shield(task)  # The log must not stay half rebuilt if the caller disconnects.
 
-    async def _rebuild(self, info: QueueInfo, term: int) -> dict[str, Any]:
+    async def _rebuild(self, info: QueueInfo, term: int) -> SalvageResult:
         group, replication = info.group, self._replication
         with replication.freeze(group):
             await asyncio.sleep(0)  # The records that Raft has already requested go first.
@@ -224,9 +205,9 @@ class SalvageApi(Api):
         _log.error(
             "salvaged %s: %d messages were kept, and %s%d are lost",
             self._directory.queue_name(group),
-            result["salvaged_messages"],
+            result.salvaged_messages,
             "" if plan.is_exact else "at least ",
-            result["lost_messages"],
+            result.lost_messages,
         )
         return result
 

@@ -5,61 +5,40 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.gate_rows import PAUSE_FIELD, DeliveryGate
-from brokers.engine.control.params import Params, text
 from brokers.engine.control.protocol import NO_QUORUM, ControlError, bad_params, conflict, outcome_unknown
 from brokers.engine.control.rows import Row, parse_row
-from brokers.engine.core.amqp.properties import MAX_TTL_MS
 from brokers.engine.core.metadata.state import MetadataState
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.engine.core.queue.arguments import RATE_EXPECTATION, STREAM, parse_rate
 from brokers.engine.core.queue.gate import Gate
 from brokers.engine.core.queue.gate_record import OPEN_GATE, GateRecord, export_pause
-from brokers.engine.node.cluster.rpc import (
-    POLL_INTERVAL_S,
-    LeaderApi,
-    LeaderQueue,
-    LeaderRouter,
-    at_leader,
-)
+from brokers.engine.management.base import POLL_INTERVAL_S, LeaderQueue, ManagementApi
+from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 
 if TYPE_CHECKING:
-    from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.management.cluster_view import ClusterRows
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 COMMIT_TIMEOUT_S: Final = 10.0
-MAX_TEXT_CHARS: Final = 500
-MAX_UNIX_TIME_S: Final = 2**40
 
 
-class TrafficControlApi(LeaderApi):
+class TrafficControlApi(ManagementApi):
     """Changes a queue's dispatch gate at its leader. Each method returns the queue once the change is committed."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        router: LeaderRouter,
-        scheduler: Scheduler,
-        queues: Queues,
-        view: ClusterRows,
-    ) -> None:
-        super().__init__(metadata, router)
-        self._scheduler = scheduler
-        self._queues = queues
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, view: ClusterRows) -> None:
+        super().__init__(cluster, messaging)
         self._view = view
 
-    @at_leader
-    async def do_pause_queue(self, params: Params, queue: LeaderQueue) -> object:
+    async def do_pause_queue(self, command: api.PauseQueue, queue: LeaderQueue) -> Row:
         now = self._queues.clock()
-        self._gate(queue).pause(now, *parse_pause(params, now))
+        self._gate(queue).pause(now, *parse_pause(command, now))
         return await self._commit(queue)
 
-    @at_leader
-    async def do_resume_queue(self, params: Params, queue: LeaderQueue) -> object:
-        gate, rate = self._gate(queue), _rate(params, "rate")
-        rate_until = _deadline(params, self._queues.clock())
+    async def do_resume_queue(self, command: api.ResumeQueue, queue: LeaderQueue) -> Row:
+        gate, rate = self._gate(queue), _rate(command.rate, "rate")
+        rate_until = _deadline(command.duration, self._queues.clock())
         if rate is None and rate_until is not None:
             raise bad_params("'duration' limits how long 'rate' applies; give a rate, or omit the duration")
         if queue.leader.limits.settings.gate.is_paused:
@@ -70,20 +49,18 @@ class TrafficControlApi(LeaderApi):
         gate.resume(rate, rate_until)
         return await self._commit(queue)
 
-    @at_leader
-    async def do_reset_breaker(self, params: Params, queue: LeaderQueue) -> object:
+    async def do_reset_breaker(self, command: api.ResetBreaker, queue: LeaderQueue) -> Row:
         gate = self._gate(queue)
         if queue.leader.limits.settings.gate.breaker is None:
             raise conflict(f"queue {queue.info.name!r} has no circuit breaker; set 'breaker-threshold' first")
         gate.close_breaker()
         return await self._commit(queue)
 
-    async def do_restore_pause(self, params: Params) -> object:
-        """Pause a queue that an import has just declared, and that may still be electing its first leader."""
+    async def do_restore_pause(self, command: api.RestorePause) -> Row:
         deadline = self._scheduler.now() + COMMIT_TIMEOUT_S
         while True:
             try:
-                return await self.do_pause_queue(params)
+                return await self._calls.call_node(self._local.me.id, api.PauseQueue.from_row(command))
             except ControlError as error:
                 if error.code != NO_QUORUM or self._scheduler.now() >= deadline:
                     raise
@@ -150,39 +127,18 @@ def _reported_record(row: Row | None) -> GateRecord:
     )
 
 
-def parse_pause(params: Params, now: int) -> tuple[str, str, int | None, float | None]:
+def parse_pause(command: api.PauseQueue, now: int) -> tuple[str, str, int | None, float | None]:
     """Return the user, reason, end (Unix ms) and resume rate of a pause. Raise ``bad-params`` if one is invalid."""
-    until_s = _seconds(params, "until", MAX_UNIX_TIME_S)
-    until = _deadline(params, now) if until_s is None else max(1, round(until_s * 1000))
-    return _short_text(params, "by"), _short_text(params, "reason"), until, _rate(params, "resume_rate")
+    until = _deadline(command.duration, now) if command.until is None else max(1, round(command.until * 1000))
+    return command.by, command.reason, until, _rate(command.resume_rate, "resume_rate")
 
 
-def _short_text(params: Params, key: str) -> str:
-    value = text(params, key, "")
-    if len(value) > MAX_TEXT_CHARS:
-        raise bad_params(f"{key!r} has {len(value)} characters; shorten it to {MAX_TEXT_CHARS}")
-    return value
-
-
-def _rate(params: Params, key: str) -> float | None:
-    value = params.get(key)
+def _rate(value: object, name: str) -> float | None:
     rate = parse_rate(value)
     if rate is None and value is not None:
-        raise bad_params(f"{key!r} must be {RATE_EXPECTATION}, not {value!r:.80}")
+        raise bad_params(f"{name!r} must be {RATE_EXPECTATION}, not {value!r:.80}")
     return rate
 
 
-def _seconds(params: Params, key: str, maximum: int) -> float | None:
-    value = params.get(key)
-    if value is None:
-        return None
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= maximum:
-        raise bad_params(
-            f"{key!r} must be a number of seconds above 0 and up to {maximum}, not {value!r:.80}"
-        )
-    return value
-
-
-def _deadline(params: Params, now: int) -> int | None:
-    duration_s = _seconds(params, "duration", MAX_TTL_MS // 1000)
+def _deadline(duration_s: float | None, now: int) -> int | None:
     return None if duration_s is None else now + round(duration_s * 1000)

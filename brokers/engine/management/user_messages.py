@@ -6,13 +6,14 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.message_codec import parse_payload, parse_properties
-from brokers.engine.control.params import Params, as_bad_params, number, table, text
 from brokers.engine.control.protocol import (
     MAX_DATA_BYTES,
     ControlError,
+    as_bad_params,
     bad_params,
     conflict,
     outcome_unknown,
@@ -22,16 +23,10 @@ from brokers.engine.control.protocol import (
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.properties import encode_header
+from brokers.engine.management.base import ManagementApi, waiting_since
 from brokers.engine.management.messages import CONFIRM_TIMEOUT_S, MAX_RESPONSE_BYTES
-from brokers.engine.node.cluster.rpc import Api, Committer
 from brokers.engine.node.listeners.direct import Content, DirectConnection
 from brokers.engine.node.pacing import Pacer
-
-if TYPE_CHECKING:
-    from brokers.engine.core.amqp.constants import ConnectionSettings
-    from brokers.engine.core.metadata.state_machine import Metadata
-    from brokers.engine.node.listeners.broker import NodeBroker
-    from brokers.engine.node.scheduler import Scheduler
 
 MAX_GET_COUNT: Final = 10_000
 GET_TIME_LIMIT_S: Final = 10.0
@@ -45,31 +40,17 @@ _log = logging.getLogger(__name__)
 _Fetched = list[tuple[m.BasicGetOk, Content]]
 
 
-class UserMessagesApi(Api):
+class UserMessagesApi(ManagementApi):
     """Methods that run on a direct connection of the call's ``actor``."""
 
-    def __init__(
-        self,
-        metadata: Metadata,
-        committer: Committer,
-        scheduler: Scheduler,
-        broker: NodeBroker,
-        settings: ConnectionSettings,
-    ) -> None:
-        super().__init__(metadata)
-        self._await_result = committer.await_result
-        self._scheduler = scheduler
-        self._broker = broker
-        self._settings = settings
-
-    async def publish(self, params: Params) -> object:
+    async def publish(self, command: api.Publish) -> api.Published:
         """Handle a ``publish`` call that has an ``actor``: publish a mandatory message, and await its confirm."""
-        method = m.BasicPublish(text(params, "exchange", ""), text(params, "routing_key", ""), mandatory=True)
-        body = parse_payload(params)
+        method = m.BasicPublish(command.exchange, command.routing_key, mandatory=True)
+        body = parse_payload(command.payload, command.payload_encoding)
         with as_bad_params():
             m.encode(method)
-            header = encode_header(parse_properties(table(params, "properties", {})), len(body))
-        async with self._connect(params) as connection:
+            header = encode_header(parse_properties(command.properties), len(body))
+        async with self._connect(command) as connection:
             await connection.call(m.ConfirmSelect())
             connection.publish(method, Content(header, body))
             try:
@@ -82,16 +63,17 @@ class UserMessagesApi(Api):
                     f"the message was not confirmed within {CONFIRM_TIMEOUT_S:g} s"
                 ) from None
 
-    async def do_get_messages(self, params: Params) -> object:
-        """Fetch messages and then settle all of them. If the call fails, the messages are requeued."""
-        queue, outcome = text(params, "name"), text(params, "outcome")
-        if outcome not in ("ack", "requeue", "reject"):
-            raise bad_params(f"'outcome' must be ack, requeue or reject, not {outcome!r}")
-        count = min(number(params, "count", low=0), MAX_GET_COUNT)
-        max_body_bytes = number(params, "max_bytes", self._settings.max_message_size, low=0)
+    async def do_get_messages(self, command: api.GetMessages) -> api.Fetched:
+        queue, outcome = command.name, command.outcome
+        count = min(command.count, MAX_GET_COUNT)
+        max_body_bytes = (
+            self._listener_config.connection.max_message_size
+            if command.max_bytes is None
+            else command.max_bytes
+        )
         # The limits include the wait for a quorum. Messages that are acked after the caller's timeout are lost.
-        started_at = self._scheduler.now()
-        async with self._connect(params) as connection:
+        started_at = waiting_since.get()
+        async with self._connect(command) as connection:
             try:
                 async with asyncio.timeout(started_at + GET_TIMEOUT_S - self._scheduler.now()):
                     fetched = await self._fetch(connection, queue, count, max_body_bytes, started_at)
@@ -105,13 +87,13 @@ class UserMessagesApi(Api):
         }
 
     @asynccontextmanager
-    async def _connect(self, params: Params) -> AsyncIterator[DirectConnection]:
-        actor = table(params, "actor")
-        await self._await_result(self._broker.await_lease)
-        vhost = self._vhost(params).name
-        connection = DirectConnection(self._broker, self._scheduler, self._settings, text(actor, "peer"))
+    async def _connect(self, command: api.VhostCommand[Any]) -> AsyncIterator[DirectConnection]:
+        if (actor := command.actor) is None:
+            raise bad_params(f"{command.method!r} needs an 'actor'")
+        vhost, settings = self._vhost(command.vhost).name, self._listener_config.connection
+        connection = DirectConnection(self._broker, self._scheduler, settings, actor.peer)
         with closing(connection):
-            await connection.open(text(actor, "user"), vhost)
+            await connection.open(actor.user, vhost)
             yield connection
 
     async def _fetch(
@@ -170,7 +152,7 @@ async def _settle(connection: DirectConnection, queue: str, last_tag: int, outco
         _log.warning("messages fetched from queue %r may be delivered again: %r", queue, error)
 
 
-def _message_row(reply: m.BasicGetOk, content: Content) -> dict[str, object]:
+def _message_row(reply: m.BasicGetOk, content: Content) -> api.FetchedMessage:
     return {
         "exchange": reply.exchange,
         "routing_key": reply.routing_key,

@@ -9,7 +9,7 @@ import time
 from collections.abc import Generator
 from typing import TYPE_CHECKING
 
-from brokers.engine.control.params import Params
+from brokers.engine.control import api
 from brokers.engine.node.cluster.rpc import Api
 
 if TYPE_CHECKING:
@@ -52,9 +52,8 @@ class DiskScan(Api):
             _log.warning("cannot read %s, so the next disk scan starts from the beginning: %s", path, error)
         self.progress = None if self._next_segment is None else 0.0
 
-    async def do_start_disk_scan(self, params: Params) -> object:
+    async def do_start_disk_scan(self, command: api.StartDiskScan) -> None:
         self._start()
-        return {}
 
     def _start(self) -> None:
         if self._next_segment is None:

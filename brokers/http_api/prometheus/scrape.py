@@ -6,14 +6,16 @@ counts each object once. Samples have no node label: dashboards join on ``rabbit
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Set
+from collections.abc import Callable, Collection, Iterable, Set
+from dataclasses import replace
 from typing import Final, TypeVar
 
 from brokers.engine import RABBITMQ_VERSION
+from brokers.engine.control import api
 from brokers.engine.control.definition_rows import Exchange
-from brokers.engine.control.paging import read_all
-from brokers.engine.control.rows import Channel, Connection, Node, Queue, Row, parse_row
-from brokers.engine.control.traffic_rows import EXCHANGE_STATISTICS
+from brokers.engine.control.listing import ALL, Listing, Query, all_rows
+from brokers.engine.control.rows import Channel, Connection, Node, Queue, parse_row
+from brokers.engine.control.traffic_rows import exchange_statistics
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.http_api.gateway import Gateway
 from brokers.http_api.prometheus.exporter import Exporter
@@ -29,7 +31,7 @@ from brokers.http_api.prometheus.exposition import (
 from brokers.http_api.prometheus.nodes import CHANNEL_TOTALS, EXTRA_METRICS
 from brokers.http_api.prometheus.queues import QUEUE_COUNT
 
-T = TypeVar("T")
+Client = TypeVar("Client", Connection, Channel)
 
 CLUSTER_PREFIX: Final = "rabbitmq_cluster_"
 LINK_UP: Final = 3
@@ -49,9 +51,9 @@ _VHOST_STATUS: Final = ExportedMetric[Node](
     "vhost_status", "1 if the virtual host is running", lambda node: node.running
 )
 _TOPOLOGY_FAMILIES: Final = {
-    "exchange_names": ExportedMetric[Row]("exchange_name", "1 for each exchange", lambda row: 1),
-    "exchange_bindings": ExportedMetric[Row](
-        "exchange_bindings", "Bindings of the exchange", lambda row: row["bindings_from"]
+    "exchange_names": ExportedMetric[Exchange]("exchange_name", "1 for each exchange", lambda row: 1),
+    "exchange_bindings": ExportedMetric[Exchange](
+        "exchange_bindings", "Bindings of the exchange", lambda row: row.bindings_from
     ),
 }
 
@@ -90,13 +92,12 @@ class NodeExporter(Exporter):
         super().add_detailed(families)
         if metrics := [metric for family, metric in _TOPOLOGY_FAMILIES.items() if family in families]:
             exchanges = [
-                (row, {"vhost": row["vhost"], "exchange": row["name"], "type": row["type"]})
-                for row in read_all(lambda query: self._gateway.call("find_exchanges", query=query))
-                if row["name"]
+                (row, {"vhost": row.vhost, "exchange": row.name, "type": row.type})
+                for row in all_rows(lambda query: self._gateway.call(api.FindExchanges(query)))
             ]
             self._exposition.add(CLUSTER_PREFIX, metrics, exchanges)
         if "vhost_status" in families:
-            vhosts = [(self._node, {"vhost": row["name"]}) for row in self._gateway.call("list_vhosts")]
+            vhosts = [(self._node, {"vhost": row.name}) for row in self._gateway.call(api.ListVhosts())]
             self._exposition.add(CLUSTER_PREFIX, [_VHOST_STATUS], vhosts)
 
     def _add_status(self) -> None:
@@ -122,24 +123,22 @@ class NodeExporter(Exporter):
 
     def _connections(self) -> Labeled[Connection]:
         # RabbitMQ also uses the label "channel" for connections.
-        return [(row, {"channel": row.id}) for row in self._read_clients(Connection, "list_connections")]
+        return [(row, {"channel": row.id}) for row in self._read_clients(api.ListConnections)]
 
     def _channels(self) -> Labeled[Channel]:
-        channels = self._read_clients(Channel, "list_channels")
+        channels = self._read_clients(api.ListChannels)
         return [(row, {"channel": f"{row.connection}.{row.number}"}) for row in channels]
 
     def _exchanges(self) -> Labeled[Exchange]:
         return [
-            (
-                Exchange(vhost, name, **dict(zip(EXCHANGE_STATISTICS, values, strict=True))),
-                {"vhost": vhost, "exchange": name},
-            )
-            for vhost, name, *values in self._gateway.call("exchange_traffic_here")
-            if not self._vhosts or vhost in self._vhosts
+            (Exchange(*row[:2], **exchange_statistics(row[2:])), {"vhost": row[0], "exchange": row[1]})
+            for row in self._gateway.call(api.ExchangeTrafficHere())
+            if not self._vhosts or row[0] in self._vhosts
         ]
 
-    def _read_clients(self, kind: type[T], method: str) -> Iterator[T]:
-        rows = read_all(lambda query: self._gateway.call(method, **query), node=self._node.name)
+    def _read_clients(self, listing: Callable[[Query], api.Command[Listing[Client]]]) -> Iterable[Client]:
+        rows = all_rows(lambda query: self._gateway.call(listing(query)), replace(ALL, node=self._node.name))
         # A client can appear on two pages if others connect in between, and Prometheus rejects duplicates.
-        unique = {(row.get("id"), row.get("connection"), row.get("number")): row for row in rows}
-        return (parse_row(kind, row) for row in unique.values())
+        return {
+            row.id if isinstance(row, Connection) else (row.connection, row.number): row for row in rows
+        }.values()

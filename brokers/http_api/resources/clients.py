@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.engine.control.rows import Row
 from brokers.http_api.client_documents import (
-    ClientKind,
     address_of,
     channel_document,
     connection_document,
@@ -58,7 +58,7 @@ def list_user_connections(request: Request, user: str) -> Response:
     _require_user_or_tag(request, user, "monitoring")
     documents = (
         {"name": connection_name(row), "vhost": row["vhost"], "user": row["user"], "node": row["node"]}
-        for row in fetch_clients(request.cluster, "connections", user=user)
+        for row in fetch_clients(request.cluster, api.ListClientDetails("connections", user=user))
         if row["user"] == user  # An empty name disables the filter.
     )
     return list_response(request, documents, is_paginated=True)
@@ -68,7 +68,9 @@ def list_user_connections(request: Request, user: str) -> Response:
 def close_user_connections(request: Request, user: str) -> Response:
     """Close all connections of a user."""
     _require_user_or_tag(request, user, "administrator")
-    for row in fetch_clients(request.cluster, "connections", needs_all_nodes=True, user=user):
+    for row in fetch_clients(
+        request.cluster, api.ListClientDetails("connections", user=user), needs_all_nodes=True
+    ):
         if row["user"] == user:
             _close(request, row)
     return NO_CONTENT
@@ -79,7 +81,11 @@ def list_connection_channels(request: Request, name: str) -> Response:
     """List the channels of a connection."""
     connection = _find_connection(request, name, "monitoring")
     return list_response(
-        request, map(channel_document, fetch_clients(request.cluster, "channels", id=connection["id"]))
+        request,
+        map(
+            channel_document,
+            fetch_clients(request.cluster, api.ListClientDetails("channels", id=connection["id"])),
+        ),
     )
 
 
@@ -101,11 +107,11 @@ def get_channel(request: Request, name: str) -> Response:
         _find_connection(request, match["connection"], "monitoring")["id"],
         int(match["number"]),
     )
-    channels = fetch_clients(request.cluster, "channels", id=connection_id)
+    channels = fetch_clients(request.cluster, api.ListClientDetails("channels", id=connection_id))
     channel = next((row for row in channels if row["number"] == number), None)
     if channel is None:
         raise not_found()
-    consumers = fetch_clients(request.cluster, "consumers", id=connection_id)
+    consumers = fetch_clients(request.cluster, api.ListClientDetails("consumers", id=connection_id))
     details = [consumer_document(row) for row in consumers if row["channel"] == number]
     return item_response(
         request, channel_document(channel) | {"consumer_details": details, "publishes": [], "deliveries": []}
@@ -119,14 +125,14 @@ def list_consumers(request: Request, vhost: str | None = None) -> Response:
     return list_response(request, map(consumer_document, _visible(request, "consumers", vhost)))
 
 
-def _visible(request: Request, kind: ClientKind, vhost: str | None) -> list[Row]:
+def _visible(request: Request, kind: api.ClientKind, vhost: str | None) -> list[Row]:
     user = "" if request.user.has_tag("monitoring") else request.user.name
-    return fetch_clients(request.cluster, kind, vhost=vhost or "", user=user)
+    return fetch_clients(request.cluster, api.ListClientDetails(kind, vhost=vhost or "", user=user))
 
 
 def _find_connection(request: Request, name: str, tag: Tag) -> Row:
     """Return a connection of the requesting user, or of any user if the requesting user has ``tag``."""
-    for row in fetch_clients(request.cluster, "connections", address=address_of(name)):
+    for row in fetch_clients(request.cluster, api.ListClientDetails("connections", address=address_of(name))):
         if connection_name(row) == name:
             _require_user_or_tag(request, row["user"], tag)
             return row
@@ -141,7 +147,7 @@ def _require_user_or_tag(request: Request, user: str, tag: Tag) -> None:
 def _close(request: Request, connection: Row) -> None:
     reason = request.http.headers.get("x-reason") or DEFAULT_CLOSE_REASON
     try:
-        request.change("close_connection", id=connection["id"], reason=reason)
+        request.change(api.CloseConnection(id=connection["id"], reason=reason))
     except ControlError as error:
         # The client can close the connection between the listing and this call.
         if error.code != NOT_FOUND:

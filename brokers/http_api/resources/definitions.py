@@ -9,6 +9,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from brokers.engine import RABBITMQ_VERSION
+from brokers.engine.control import api
 from brokers.engine.control.definitions import (
     GLOBAL_PARAMETERS,
     NAME_FIELDS,
@@ -44,17 +45,17 @@ _PRODUCT: Final = {
 @routes.add("GET", "all-configuration", "administrator")
 def export_definitions(request: Request) -> Response:
     """Export the definitions of the cluster, including password hashes."""
-    name = request.cluster.call("cluster_info")["name"]
+    name = request.cluster.call(api.GetClusterInfo())["name"]
     stored = [section for section in SECTIONS if section not in ("vhosts", GLOBAL_PARAMETERS)]
-    sections = request.cluster.call("list_definitions", sections=stored)
+    sections = request.cluster.call(api.ListDefinitions(sections=stored))
     vhosts = [
         {
-            "name": row["name"],
-            "description": row["description"],
-            "tags": row["tags"],
+            "name": row.name,
+            "description": row.description,
+            "tags": row.tags,
             "metadata": vhost_metadata(row),
         }
-        for row in request.cluster.call("list_vhosts")
+        for row in request.cluster.call(api.ListVhosts())
     ]
     return _download(
         request,
@@ -77,7 +78,7 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
     row = find_vhost(request, vhost)
     sections = {
         section: [_without_vhost(item) for item in items if item["vhost"] == vhost]
-        for section, items in request.cluster.call("list_definitions", sections=VHOST_SECTIONS).items()
+        for section, items in request.cluster.call(api.ListDefinitions(sections=VHOST_SECTIONS)).items()
     }
     return _download(
         request,
@@ -86,8 +87,8 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
             "original_vhost_name": vhost,
             "explanation": f"Definitions of virtual host '{vhost}'",
             "metadata": vhost_metadata(row),
-            "description": row["description"],
-            "limits": row["limits"] or [],  # Erlang encodes an empty table as a list.
+            "description": row.description,
+            "limits": row.limits or [],  # Erlang encodes an empty table as a list.
             **sections,
         },
     )
@@ -98,14 +99,14 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
 def import_definitions(request: Request) -> Response:
     """Import definitions from a JSON body, or from the field `file` of a multipart form."""
     sections = _read_sections(request, SECTIONS)
-    existing = {row["name"] for row in request.cluster.call("list_vhosts")}
+    existing = {row.name for row in request.cluster.call(api.ListVhosts())}
     imported = {str(item.get("name")) for item in sections["vhosts"]}
     _check_vhosts(sections, existing | imported)
     failures = _import(request, {"vhosts": sections.pop("vhosts")})
     # Before the file's own permissions, which take precedence.
-    for row in request.cluster.call("list_vhosts"):
-        if row["name"] in imported - existing:
-            grant_all_permissions(request, row["name"])
+    for row in request.cluster.call(api.ListVhosts()):
+        if row.name in imported - existing:
+            grant_all_permissions(request, row.name)
     return _import_response(failures + _import(request, sections))
 
 
@@ -170,7 +171,7 @@ def _import(request: Request, sections: Definitions) -> list[str]:
     for section, items in sections.items():
         for first in range(0, len(items), IMPORT_BATCH_SIZE):
             batch = items[first : first + IMPORT_BATCH_SIZE]
-            result = request.change("import_definitions", definitions={section: batch}, overwrite=True)
+            result = request.change(api.ImportDefinitions(definitions={section: batch}, overwrite=True))
             failures += [
                 f"{_label(Item(section, batch[index]))}: {reason}" for _, index, reason in result["rejected"]
             ]

@@ -8,6 +8,8 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
+from brokers.engine.control import api
+from brokers.engine.control.definition_rows import Exchange
 from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.engine.core.metadata.topology import DEFAULT_EXCHANGE
@@ -55,8 +57,8 @@ def exchange_name(segment: str) -> str:
 @routes.add("GET", "exchanges/{vhost}")
 def list_exchanges(request: Request, vhost: str | None = None) -> Response:
     """List exchanges."""
-    rows = request.cluster.call("list_exchanges", vhost=vhost, statistics=not request.flag("disable_stats"))
-    documents = (_document(row) for row in rows if request.user.can_access(row["vhost"]))
+    rows = request.cluster.call(api.ListExchanges(vhost=vhost, statistics=not request.flag("disable_stats")))
+    documents = (_document(row) for row in rows if request.user.can_access(row.vhost))
     return list_response(request, documents, is_paginated=True)
 
 
@@ -64,7 +66,9 @@ def list_exchanges(request: Request, vhost: str | None = None) -> Response:
 def get_exchange(request: Request, vhost: str, name: str) -> Response:
     """Return an exchange."""
     has_stats = not request.flag("disable_stats")
-    rows = request.cluster.call("list_exchanges", vhost=vhost, name=exchange_name(name), statistics=has_stats)
+    rows = request.cluster.call(
+        api.ListExchanges(vhost=vhost, name=exchange_name(name), statistics=has_stats)
+    )
     if not rows:
         raise not_found()
     # RabbitMQ also leaves these empty in its default rates mode.
@@ -77,14 +81,11 @@ def declare_exchange(request: Request, vhost: str, name: str) -> Response:
     """Declare an exchange."""
     body, name = request.parse(_Declaration), exchange_name(name)
     is_new = not _exists(request, vhost, name)
-    change_topology(
-        request,
-        "declare_exchange",
-        vhost=vhost,
-        name=name,
-        arguments=table_to_control(body.arguments or {}),
-        **body.model_dump(exclude={"arguments"}),
+    arguments = table_to_control(body.arguments or {})
+    command = api.DeclareExchange(
+        name, body.type, body.durable, body.auto_delete, body.internal, arguments, vhost=vhost
     )
+    change_topology(request, command)
     return created_or_updated(is_new)
 
 
@@ -94,7 +95,7 @@ def delete_exchange(request: Request, vhost: str, name: str) -> Response:
     name = exchange_name(name)
     if not _exists(request, vhost, name):
         raise not_found()
-    change_topology(request, "delete_exchange", vhost=vhost, name=name, if_unused=request.flag("if-unused"))
+    change_topology(request, api.DeleteExchange(vhost=vhost, name=name, if_unused=request.flag("if-unused")))
     return NO_CONTENT
 
 
@@ -105,19 +106,15 @@ def publish_message(request: Request, vhost: str, name: str) -> Response:
     if not _exists(request, vhost, name):
         raise missing_resource("exchange_not_found")
     message = request.parse(_Message, is_size_limited=False)
-    result = transfer_messages(
-        request,
-        "publish",
-        vhost=vhost,
-        exchange=name,
-        properties=_properties_to_control(message.properties),
-        **message.model_dump(exclude={"properties"}),
+    properties = _properties_to_control(message.properties)
+    command = api.Publish(
+        message.payload, message.payload_encoding, name, message.routing_key, properties, vhost=vhost
     )
-    return Response({"routed": result["routed"]})
+    return Response({"routed": transfer_messages(request, command)["routed"]})
 
 
 def _exists(request: Request, vhost: str, name: str) -> bool:
-    return name == DEFAULT_EXCHANGE or resource_exists(request, "exchange", vhost, name)
+    return name == DEFAULT_EXCHANGE or resource_exists(request, api.GetExchange(name, vhost=vhost))
 
 
 def _properties_to_control(properties: dict[str, Any]) -> dict[str, object]:
@@ -133,12 +130,15 @@ def _properties_to_control(properties: dict[str, Any]) -> dict[str, object]:
     return known
 
 
-def _document(row: Document) -> Document:
-    document = {name: row[name] for name in ("name", "vhost", "type", "durable", "auto_delete", "internal")}
-    document["arguments"] = table_from_control(row["arguments"])
-    if row["policy"] is not None:
-        document["policy"] = row["policy"]
+def _document(row: Exchange) -> Document:
+    document = {
+        name: getattr(row, name) for name in ("name", "vhost", "type", "durable", "auto_delete", "internal")
+    }
+    document["arguments"] = table_from_control(row.arguments)
+    if row.policy is not None:
+        document["policy"] = row.policy
     # As in RabbitMQ, a counter appears with its first message.
-    if stats := {name: (row[total], row[rate]) for name, (total, rate) in _STATS.items() if row.get(total)}:
+    counters = {name: (getattr(row, total), getattr(row, rate)) for name, (total, rate) in _STATS.items()}
+    if stats := {name: counter for name, counter in counters.items() if counter[0]}:
         document["message_stats"] = with_rates(stats)
     return document

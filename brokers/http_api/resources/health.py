@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.overview_rows import Listener
 from brokers.engine.control.rows import Node, Row, parse_row
 from brokers.http_api.errors import bad_request
@@ -38,13 +39,15 @@ def _failed(reason: str, **fields: object) -> Response:
 @routes.add("GET", "health/checks/alarms")
 def check_alarms(request: Request) -> Response:
     """Check that no node has a resource alarm."""
-    return _check_alarms(request.cluster.call("overview")["nodes"], "in the cluster")
+    return _check_alarms(request.cluster.call(api.GetOverview())["nodes"], "in the cluster")
 
 
 @routes.add("GET", "health/checks/local-alarms")
 def check_local_alarms(request: Request) -> Response:
     """Check that this node has no resource alarm."""
-    return _check_alarms([find_node(request.cluster.call("overview"), request.cluster.node)], "on the node")
+    return _check_alarms(
+        [find_node(request.cluster.call(api.GetOverview()), request.cluster.node)], "on the node"
+    )
 
 
 def _check_alarms(nodes: list[Row], scope: str) -> Response:
@@ -56,7 +59,7 @@ def _check_alarms(nodes: list[Row], scope: str) -> Response:
 
 
 def _listeners(request: Request) -> list[Listener]:
-    return listeners_of(request.cluster, request.cluster.call("overview")["local"])
+    return listeners_of(request.cluster, request.cluster.call(api.GetOverview())["local"])
 
 
 @routes.add("GET", "health/checks/port-listener/{port}")
@@ -106,7 +109,7 @@ def check_certificates(request: Request, within: str, unit: str) -> Response:
 # -- the node -----------------------------------------------------------------------------------------
 
 
-def _outage(overview: Row, name: str) -> str | None:
+def _outage(overview: api.Overview, name: str) -> str | None:
     """Return the reason why a node cannot serve clients, or None if it can."""
     node = parse_row(Node, find_node(overview, name))
     if not node.running:
@@ -116,7 +119,7 @@ def _outage(overview: Row, name: str) -> str | None:
     return None
 
 
-def _service_problem(overview: Row, name: str) -> str | None:
+def _service_problem(overview: api.Overview, name: str) -> str | None:
     is_draining = find_node(overview, name)["state"] == "draining"
     return _outage(overview, name) or (
         f"{name} is in maintenance mode or shutting down" if is_draining else None
@@ -126,18 +129,18 @@ def _service_problem(overview: Row, name: str) -> str | None:
 @routes.add("GET", "health/checks/is-in-service")
 def check_in_service(request: Request) -> Response:
     """Check that the node is in service."""
-    problem = _service_problem(request.cluster.call("overview"), request.cluster.node)
+    problem = _service_problem(request.cluster.call(api.GetOverview()), request.cluster.node)
     return _passed() if problem is None else _failed(problem)
 
 
 @routes.add("GET", "health/checks/below-node-connection-limit")
 def check_connection_limit(request: Request) -> Response:
     """Check that the node is below its connection limit."""
-    return _check_connection_limit(request.cluster.call("overview"), request.cluster.node)
+    return _check_connection_limit(request.cluster.call(api.GetOverview()), request.cluster.node)
 
 
-def _check_connection_limit(overview: Row, name: str) -> Response:
-    connections, limit = find_node(overview, name)["connections"] or 0, overview["local"]["connections_limit"]
+def _check_connection_limit(overview: api.Overview, name: str) -> Response:
+    connections, limit = find_node(overview, name)["connections"] or 0, overview["local"].connections_limit
     if connections >= limit:
         return _failed("node connection limit is reached", connections=connections, limit=limit)
     return _passed()
@@ -146,10 +149,10 @@ def _check_connection_limit(overview: Row, name: str) -> Response:
 @routes.add("GET", "health/checks/ready-to-serve-clients")
 def check_ready(request: Request) -> Response:
     """Check that the node can accept clients."""
-    overview, name = request.cluster.call("overview"), request.cluster.node
+    overview, name = request.cluster.call(api.GetOverview()), request.cluster.node
     if (problem := _service_problem(overview, name)) is not None:
         return _failed(problem)
-    if not any(listener["protocol"].startswith("amqp") for listener in overview["local"]["listeners"]):
+    if not any(listener.protocol.startswith("amqp") for listener in overview["local"].listeners):
         return _failed(f"{name} has no active AMQP listener")
     return _check_connection_limit(overview, name)
 
@@ -157,7 +160,7 @@ def check_ready(request: Request) -> Response:
 @routes.add("GET", "health/checks/virtual-hosts")
 def check_vhosts(request: Request) -> Response:
     """Check the virtual hosts, which have no processes of their own and are down together with their node."""
-    overview = request.cluster.call("overview")
+    overview = request.cluster.call(api.GetOverview())
     if _outage(overview, request.cluster.node) is None:
         return _passed()
     down = sorted(filter(request.user.can_monitor, overview["exchanges"]))
@@ -167,7 +170,7 @@ def check_vhosts(request: Request) -> Response:
 @routes.add("GET", "health/checks/metadata-store/initialized")
 def check_metadata_store(request: Request) -> Response:
     """Check that the metadata store is available."""
-    overview = request.cluster.call("overview")
+    overview = request.cluster.call(api.GetOverview())
     if find_node(overview, request.cluster.node)["state"] == "starting":
         return _failed("Metadata store has not yet been initialized: the node is starting")
     if overview["metadata"]["state"] == "no-quorum":
@@ -178,7 +181,7 @@ def check_metadata_store(request: Request) -> Response:
 @routes.add("GET", "health/checks/metadata-store/initialized/with-data")
 def check_metadata(request: Request) -> Response:
     """Check that the metadata store is available and holds data."""
-    if not request.cluster.call("overview")["exchanges"]:
+    if not request.cluster.call(api.GetOverview())["exchanges"]:
         return _failed("Metadata store has not yet been initialized: it contains no virtual host")
     return check_metadata_store(request)
 
@@ -187,7 +190,7 @@ def check_metadata(request: Request) -> Response:
 @routes.add("GET", "healthchecks/node/{name}")
 def check_node(request: Request, name: str | None = None) -> Response:
     """Check that a node is running and has no resource alarm and no data loss."""
-    overview, name = request.cluster.call("overview"), name or request.cluster.node
+    overview, name = request.cluster.call(api.GetOverview()), name or request.cluster.node
     if (problem := _outage(overview, name)) is not None:
         return _failed(problem)
     if groups := find_node(overview, name).get("data_loss"):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any, Final
 
 from brokers.engine import RABBITMQ_VERSION
+from brokers.engine.control import api
 from brokers.engine.control.rows import Node, Row, parse_row
 from brokers.engine.core.amqp.constants import ALL_MECHANISMS
 from brokers.engine.plugins import BUILT_IN_PLUGINS
@@ -70,13 +72,13 @@ _UNUSED_MEMORY_CATEGORIES: Final = (
 @routes.add("GET", "nodes", "monitoring")
 def list_nodes(request: Request) -> Response:
     """List the nodes."""
-    return list_response(request, _documents(request, request.cluster.call("overview")["nodes"]))
+    return list_response(request, _documents(request, request.cluster.call(api.GetOverview())["nodes"]))
 
 
 @routes.add("GET", "nodes/{name}", "monitoring")
 def get_node(request: Request, name: str) -> Response:
     """Return a node."""
-    (document,) = _documents(request, [find_node(request.cluster.call("overview"), name)])
+    (document,) = _documents(request, [find_node(request.cluster.call(api.GetOverview()), name)])
     if request.flag("memory") and document["running"]:
         document["memory"] = _memory(request, name)
     return item_response(request, document)
@@ -104,24 +106,24 @@ def get_relative_memory(request: Request, name: str) -> Response:
 
 
 def _is_up(request: Request, name: str) -> bool:
-    return bool(find_node(request.cluster.call("overview"), name)["state"] != "down")
+    return bool(find_node(request.cluster.call(api.GetOverview()), name)["state"] != "down")
 
 
 def _memory(request: Request, name: str) -> dict[str, Any]:
-    usage = request.cluster.call("node_usage", node=name)
-    parts = {category: usage["memory_parts"][part] for part, category in MEMORY_CATEGORIES.items()}
+    usage = request.cluster.call(api.GetNodeUsage(node=name))
+    parts = {category: usage.memory_parts[part] for part, category in MEMORY_CATEGORIES.items()}
     return {
         **dict.fromkeys(_UNUSED_MEMORY_CATEGORIES, 0),
         **parts,
         "strategy": "rss",
-        "total": dict.fromkeys(("rss", "allocated", "erlang"), usage["memory"]),
+        "total": dict.fromkeys(("rss", "allocated", "erlang"), usage.memory),
     }
 
 
 def _documents(request: Request, rows: list[Row]) -> list[dict[str, Any]]:
     cluster = request.cluster
-    details = {row["node"]: row for row in cluster.call("node_details")}
-    traffic = {row["node"]: row for row in cluster.call("traffic")}
+    details = {row.node: row for row in cluster.call(api.ListNodeDetails())}
+    traffic = {row.node: row for row in cluster.call(api.GetTraffic())}
     documents = []
     for row in rows:
         node = parse_row(Node, row)
@@ -136,9 +138,9 @@ def _documents(request: Request, rows: list[Row]) -> list[dict[str, Any]]:
             document["contexts"] = contexts(cluster) if node.name == cluster.node else []
         if node.name in details:
             document |= {
-                "processors": details[node.name]["processors"],
-                "db_dir": details[node.name]["data_dir"],
-                "auth_mechanisms": _auth_mechanisms(details[node.name]["auth_mechanisms"]),
+                "processors": details[node.name].processors,
+                "db_dir": details[node.name].data_dir,
+                "auth_mechanisms": _auth_mechanisms(details[node.name].auth_mechanisms),
             }
         if node.name in traffic:
             document |= churn_rates([traffic[node.name]])
@@ -146,7 +148,7 @@ def _documents(request: Request, rows: list[Row]) -> list[dict[str, Any]]:
     return documents
 
 
-def _auth_mechanisms(enabled: list[str]) -> list[dict[str, Any]]:
+def _auth_mechanisms(enabled: Sequence[str]) -> list[dict[str, Any]]:
     return [
         {"name": name, "description": f"SASL {name} authentication mechanism", "enabled": name in enabled}
         for name in ALL_MECHANISMS

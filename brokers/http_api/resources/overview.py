@@ -6,7 +6,8 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from brokers.engine import RABBITMQ_VERSION
-from brokers.engine.control.rows import Row
+from brokers.engine.control import api
+from brokers.engine.control.overview_rows import Traffic
 from brokers.http_api.client_documents import fetch_clients
 from brokers.http_api.cluster_cache import MAX_SAMPLES, SAMPLE_INTERVAL_S
 from brokers.http_api.listing import item_response
@@ -37,10 +38,10 @@ _PROPERTIES: Final = {
 def get_overview(request: Request) -> Response:
     """Return the versions, totals, message rates and listeners of the cluster."""
     cluster = request.cluster
-    overview = cluster.call("overview")
+    overview = cluster.call(api.GetOverview())
     vhosts = set(filter(request.user.can_monitor, overview["exchanges"]))
     queues = [row for row in cluster.snapshot()["queues"] if row["vhost"] in vhosts]
-    traffic = cluster.call("traffic")
+    traffic = cluster.call(api.GetTraffic())
     document: dict[str, Any] = {
         **_PROPERTIES,
         "cluster_name": overview["cluster"]["name"],
@@ -64,13 +65,13 @@ def get_overview(request: Request) -> Response:
     return item_response(request, document)
 
 
-def _client_totals(request: Request, traffic: list[Row], vhosts: Collection[str]) -> dict[str, int]:
-    counts = [clients for node in traffic for name, clients in node["clients"].items() if name in vhosts]
+def _client_totals(request: Request, traffic: list[Traffic], vhosts: Collection[str]) -> dict[str, int]:
+    counts = [clients for node in traffic for name, clients in node.clients.items() if name in vhosts]
     totals = {
         kind: sum(clients[kind] for clients in counts) for kind in ("connections", "channels", "consumers")
     }
     if not request.user.has_tag("monitoring"):
-        own = fetch_clients(request.cluster, "connections", user=request.user.name)
+        own = fetch_clients(request.cluster, api.ListClientDetails("connections", user=request.user.name))
         totals |= {"connections": len(own), "channels": sum(row["channels"] for row in own)}
     return totals
 
@@ -78,13 +79,13 @@ def _client_totals(request: Request, traffic: list[Row], vhosts: Collection[str]
 def _listeners(request: Request) -> list[dict[str, Any]]:
     return [
         {
-            "node": details["node"],
+            "node": details.node,
             "protocol": listener.protocol,
             "ip_address": listener.ip_address,
             "port": listener.port,
             "tls": listener.tls,
             "socket_opts": [],
         }
-        for details in request.cluster.call("node_details")
+        for details in request.cluster.call(api.ListNodeDetails())
         for listener in listeners_of(request.cluster, details)
     ]

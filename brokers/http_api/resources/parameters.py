@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
+from brokers.engine.control import api
 from brokers.engine.control.definitions import GLOBAL_PARAMETERS, OPERATOR_POLICY, VHOST_LIMITS
 from brokers.engine.core.metadata import policies
 from brokers.engine.core.metadata.global_parameters import CLUSTER_ID, CLUSTER_NAME
@@ -64,7 +65,7 @@ def put_parameter(request: Request, component: str, vhost: str, name: str) -> Re
     key = {"component": component, "vhost": vhost, "name": name}
     parameter = {**key, "value": request.parse(ParameterBody).value}
     is_new = not request.definitions("parameters", **key)
-    result = request.change("import_definitions", definitions={"parameters": [parameter]}, overwrite=True)
+    result = request.change(api.ImportDefinitions(definitions={"parameters": [parameter]}, overwrite=True))
     if result["rejected"]:
         [(_section, _index, reason)] = result["rejected"]
         raise validation_failed(reason)
@@ -77,9 +78,9 @@ def delete_parameter(request: Request, component: str, vhost: str, name: str) ->
     request.definition("parameters", component=component, vhost=vhost, name=name)
     _require_administrator(request)
     if component == VHOST_LIMITS:
-        request.change("set_vhost_limits", vhost=vhost, limits=dict.fromkeys(policies.VHOST_LIMITS))
+        request.change(api.SetVhostLimits(vhost=vhost, limits=dict.fromkeys(policies.VHOST_LIMITS)))
     else:
-        request.change("delete_operator_policy", vhost=vhost, name=name)
+        request.change(api.DeleteOperatorPolicy(vhost=vhost, name=name))
     return NO_CONTENT
 
 
@@ -101,7 +102,7 @@ def get_global_parameter(request: Request, name: str) -> Response:
 @routes.add("PUT", "global-parameters/{name}", "policymaker")
 def put_global_parameter(request: Request, name: str) -> Response:
     """Set a global parameter to the JSON `value`."""
-    result = request.change("set_global_parameter", name=name, value=request.parse(ParameterBody).value)
+    result = request.change(api.SetGlobalParameter(name=name, value=request.parse(ParameterBody).value))
     return created_or_updated(result["created"])
 
 
@@ -110,26 +111,26 @@ def delete_global_parameter(request: Request, name: str) -> Response:
     """Delete a global parameter."""
     if name == CLUSTER_ID:
         raise bad_request(f"the global parameter {CLUSTER_ID!r} is read-only")
-    request.change("delete_global_parameter", name=name)
+    request.change(api.DeleteGlobalParameter(name=name))
     return NO_CONTENT
 
 
 @routes.add("GET", "cluster-name")
 def get_cluster_name(request: Request) -> Response:
     """Return the name of the cluster."""
-    return item_response(request, {"name": request.cluster.call("cluster_info")["name"]})
+    return item_response(request, {"name": request.cluster.call(api.GetClusterInfo())["name"]})
 
 
 @routes.add("PUT", "cluster-name", "administrator")
 def put_cluster_name(request: Request) -> Response:
     """Set the `name` of the cluster."""
-    request.change("set_global_parameter", name=CLUSTER_NAME, value=request.parse(ClusterNameBody).name)
+    request.change(api.SetGlobalParameter(name=CLUSTER_NAME, value=request.parse(ClusterNameBody).name))
     return NO_CONTENT
 
 
 def global_parameters(request: Request) -> list[Document]:
     """Return the stored global parameters, and the cluster's ID."""
-    cluster_id = {"name": CLUSTER_ID, "value": request.cluster.call("cluster_info")["id"]}
+    cluster_id = {"name": CLUSTER_ID, "value": request.cluster.call(api.GetClusterInfo())["id"]}
     return [*request.definitions(GLOBAL_PARAMETERS), cluster_id]
 
 

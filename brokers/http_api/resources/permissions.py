@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import asdict
+from typing import Any, Final
 
 from pydantic import BaseModel
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.http_api.errors import bad_request, not_found
 from brokers.http_api.listing import item_response, list_response
@@ -34,7 +36,7 @@ class TopicPermissionsBody(BaseModel):
 @routes.add("GET", "vhosts/{vhost}/permissions", "administrator")
 def list_permissions(request: Request, vhost: str | None = None, user: str | None = None) -> Response:
     """List permissions."""
-    return _list(request, "permissions", vhost, user)
+    return _list(request, api.ListPermissions(user, vhost))
 
 
 @routes.add("GET", "permissions/{vhost}/{user}", "administrator")
@@ -46,13 +48,14 @@ def get_permissions(request: Request, vhost: str, user: str) -> Response:
 @routes.add("PUT", "permissions/{vhost}/{user}", "administrator", "any")
 def put_permissions(request: Request, vhost: str, user: str) -> Response:
     """Set a user's `configure`, `write` and `read` patterns in a virtual host."""
-    return _put(request, "permissions", PermissionsBody, vhost, user)
+    body = request.parse(PermissionsBody)
+    return _put(request, api.SetPermissions(user, vhost, body.configure, body.write, body.read))
 
 
 @routes.add("DELETE", "permissions/{vhost}/{user}", "administrator")
 def delete_permissions(request: Request, vhost: str, user: str) -> Response:
     """Revoke a user's access to a virtual host."""
-    return _delete(request, "permissions", vhost=vhost, user=user)
+    return _delete(request, api.DeletePermissions(user, vhost))
 
 
 @routes.add("GET", "topic-permissions", "administrator")
@@ -60,7 +63,7 @@ def delete_permissions(request: Request, vhost: str, user: str) -> Response:
 @routes.add("GET", "vhosts/{vhost}/topic-permissions", "administrator")
 def list_topic_permissions(request: Request, vhost: str | None = None, user: str | None = None) -> Response:
     """List topic permissions."""
-    return _list(request, "topic_permissions", vhost, user)
+    return _list(request, api.ListTopicPermissions(user, vhost))
 
 
 @routes.add("GET", "topic-permissions/{vhost}/{user}", "administrator")
@@ -76,7 +79,8 @@ def get_topic_permissions(request: Request, vhost: str, user: str, exchange: str
 @routes.add("PUT", "topic-permissions/{vhost}/{user}", "administrator", "any")
 def put_topic_permissions(request: Request, vhost: str, user: str) -> Response:
     """Set a user's `write` and `read` routing key patterns for an `exchange`."""
-    return _put(request, "topic_permissions", TopicPermissionsBody, vhost, user)
+    body = request.parse(TopicPermissionsBody)
+    return _put(request, api.SetTopicPermissions(user, vhost, body.exchange, body.write, body.read))
 
 
 @routes.add("DELETE", "topic-permissions/{vhost}/{user}", "administrator")
@@ -85,19 +89,18 @@ def delete_topic_permissions(
     request: Request, vhost: str, user: str, exchange: str | None = None
 ) -> Response:
     """Remove a user's topic permissions for one exchange or for all."""
-    return _delete(request, "topic_permissions", vhost=vhost, user=user, exchange=exchange)
+    return _delete(request, api.DeleteTopicPermissions(user, vhost, exchange))
 
 
-def _list(request: Request, section: str, vhost: str | None, user: str | None) -> Response:
-    if user is not None:
-        request.definition("users", name=user)
-    return list_response(request, request.cluster.call(f"list_{section}", vhost=vhost, user=user), _SORT_KEYS)
+def _list(request: Request, command: api.PermissionsQuery[Any]) -> Response:
+    if command.user is not None:
+        request.definition("users", name=command.user)
+    return list_response(request, map(asdict, request.cluster.call(command)), _SORT_KEYS)
 
 
-def _put(request: Request, section: str, model: type[BaseModel], vhost: str, user: str) -> Response:
-    fields = request.parse(model).model_dump()
+def _put(request: Request, command: api.Command[api.Created]) -> Response:
     try:
-        result = request.change(f"set_{section}", vhost=vhost, user=user, **fields)
+        result = request.change(command)
     except ControlError as error:
         if error.code == NOT_FOUND:
             raise bad_request("vhost_or_user_not_found") from None
@@ -105,7 +108,7 @@ def _put(request: Request, section: str, model: type[BaseModel], vhost: str, use
     return created_or_updated(result["created"])
 
 
-def _delete(request: Request, section: str, **params: str | None) -> Response:
-    if not request.change(f"delete_{section}", **params)["existed"]:
+def _delete(request: Request, command: api.Command[api.Existed]) -> Response:
+    if not request.change(command)["existed"]:
         raise not_found()
     return NO_CONTENT

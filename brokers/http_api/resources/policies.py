@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel, Field
 
+from brokers.engine.control import api
 from brokers.engine.control.definitions import OPERATOR_POLICY
 from brokers.engine.control.protocol import BAD_PARAMS, ControlError
 from brokers.http_api.errors import ApiError, bad_request, not_found
@@ -41,13 +42,13 @@ def get_policy(request: Request, vhost: str, name: str) -> Response:
 @routes.add("PUT", "policies/{vhost}/{name}", "policymaker")
 def put_policy(request: Request, vhost: str, name: str) -> Response:
     """Create or replace a policy."""
-    return _set_policy(request, "set_policy", vhost, name)
+    return _set_policy(request, api.SetPolicy, vhost, name)
 
 
 @routes.add("DELETE", "policies/{vhost}/{name}", "policymaker")
 def delete_policy(request: Request, vhost: str, name: str) -> Response:
     """Delete a policy."""
-    request.change("delete_policy", vhost=vhost, name=name)
+    request.change(api.DeletePolicy(vhost=vhost, name=name))
     return NO_CONTENT
 
 
@@ -70,13 +71,13 @@ def get_operator_policy(request: Request, vhost: str, name: str) -> Response:
 @routes.add("PUT", "operator-policies/{vhost}/{name}", "administrator")
 def put_operator_policy(request: Request, vhost: str, name: str) -> Response:
     """Create or replace an operator policy."""
-    return _set_policy(request, "set_operator_policy", vhost, name)
+    return _set_policy(request, api.SetOperatorPolicy, vhost, name)
 
 
 @routes.add("DELETE", "operator-policies/{vhost}/{name}", "administrator")
 def delete_operator_policy(request: Request, vhost: str, name: str) -> Response:
     """Delete an operator policy."""
-    request.change("delete_operator_policy", vhost=vhost, name=name)
+    request.change(api.DeleteOperatorPolicy(vhost=vhost, name=name))
     return NO_CONTENT
 
 
@@ -96,17 +97,13 @@ def _operator_policies(request: Request, vhost: str | None, name: str | None = N
     return [{"vhost": row["vhost"], "name": row["name"], **row["value"]} for row in parameters]
 
 
-def _set_policy(request: Request, method: str, vhost: str, name: str) -> Response:
+def _set_policy(request: Request, command: type[api.SetPolicy], vhost: str, name: str) -> Response:
     body = request.parse(PolicyBody)
     try:
         result = request.change(
-            method,
-            vhost=vhost,
-            name=name,
-            pattern=body.pattern,
-            definition=body.definition,
-            priority=body.priority or 0,
-            apply_to=body.apply_to or "all",
+            command(
+                name, body.pattern, body.definition, body.apply_to or "all", body.priority or 0, vhost=vhost
+            )
         )
     except ControlError as error:
         if error.code == BAD_PARAMS:

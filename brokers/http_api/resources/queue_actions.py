@@ -10,6 +10,7 @@ from typing import Final
 
 from pydantic import BaseModel, Field
 
+from brokers.engine.control import api
 from brokers.engine.core.amqp.properties import body_size, decode_properties
 from brokers.http_api.amqp_calls import change_topology, resource_exists, transfer_messages
 from brokers.http_api.errors import bad_request, missing_resource, not_found
@@ -20,7 +21,7 @@ from brokers.http_api.routing import Routes
 
 routes = Routes()
 
-_OUTCOMES: Final = {
+_OUTCOMES: Final[dict[str, api.GetOutcome]] = {
     "ack_requeue_true": "requeue",
     "ack_requeue_false": "ack",
     "reject_requeue_true": "requeue",
@@ -54,16 +55,9 @@ def declare_queue(request: Request, vhost: str, name: str) -> Response:
         raise bad_request(
             "the queue name must not be empty; only AMQP clients can declare server-named queues"
         )
-    is_new = not resource_exists(request, "queue", vhost, name)
-    change_topology(
-        request,
-        "declare_queue",
-        vhost=vhost,
-        name=name,
-        durable=body.durable,
-        auto_delete=body.auto_delete,
-        arguments=table_to_control(body.arguments or {}),
-    )
+    is_new = not resource_exists(request, api.GetQueue(vhost=vhost, name=name))
+    arguments = table_to_control(body.arguments or {})
+    change_topology(request, api.DeclareQueue(name, body.durable, body.auto_delete, arguments, vhost=vhost))
     return created_or_updated(is_new)
 
 
@@ -71,16 +65,16 @@ def declare_queue(request: Request, vhost: str, name: str) -> Response:
 def delete_queue(request: Request, vhost: str, name: str) -> Response:
     """Delete a queue. Supports `if-empty=true` and `if-unused=true`."""
     if_empty, if_unused = request.flag("if-empty"), request.flag("if-unused")
-    change_topology(request, "delete_queue", vhost=vhost, name=name, if_empty=if_empty, if_unused=if_unused)
+    change_topology(request, api.DeleteQueue(vhost=vhost, name=name, if_empty=if_empty, if_unused=if_unused))
     return NO_CONTENT
 
 
 @routes.add("DELETE", "queues/{vhost}/{name}/contents")
 def purge_queue(request: Request, vhost: str, name: str) -> Response:
     """Delete the ready messages of a queue."""
-    if not resource_exists(request, "queue", vhost, name):
+    if not resource_exists(request, api.GetQueue(vhost=vhost, name=name)):
         raise not_found()
-    change_topology(request, "purge_queue", vhost=vhost, name=name)
+    change_topology(request, api.PurgeQueue(vhost=vhost, name=name))
     return NO_CONTENT
 
 
@@ -101,27 +95,25 @@ def get_messages(request: Request, vhost: str, name: str) -> Response:
         raise bad_request(f"Invalid ackmode value: {body.ackmode}. Valid values are: {', '.join(_OUTCOMES)}")
     if body.encoding not in ("auto", "base64"):
         raise bad_request("Unsupported encoding. Please use auto or base64.")
-    params: dict[str, object] = {"count": body.count, "outcome": _OUTCOMES[body.ackmode]}
-    if body.truncate is not None:
-        params["max_bytes"] = body.truncate
-    result = transfer_messages(request, "get_messages", vhost=vhost, name=name, **params)
-    data = BytesIO(result.get("data", b""))
+    command = api.GetMessages(name, body.count, _OUTCOMES[body.ackmode], body.truncate, vhost=vhost)
+    result = transfer_messages(request, command)
+    data = BytesIO(result["data"])
     return Response([_message_document(row, data, body.encoding) for row in result["messages"]])
 
 
 @routes.add("GET", "aliveness-test/{vhost}")
 def check_aliveness(request: Request, vhost: str) -> Response:
     """Check that the node can serve the virtual host. As in RabbitMQ 4.2, this declares no queue."""
-    request.cluster.call("check_vhost", vhost=vhost)
+    request.cluster.call(api.CheckVhost(vhost=vhost))
     return Response({"status": "ok"})
 
 
 def _require_queue(request: Request, vhost: str, name: str) -> None:
-    if not resource_exists(request, "queue", vhost, name):
+    if not resource_exists(request, api.GetQueue(vhost=vhost, name=name)):
         raise missing_resource("queue_not_found")
 
 
-def _message_document(row: Document, data: BytesIO, encoding: str) -> Document:
+def _message_document(row: api.FetchedMessage, data: BytesIO, encoding: str) -> Document:
     """Format a message of ``get_messages``, whose header and body are next in ``data``."""
     header, body = data.read(row["header_bytes"]), data.read(row["body_bytes"])
     properties = decode_properties(header)

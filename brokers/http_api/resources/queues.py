@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.rows import Row
 from brokers.http_api.client_documents import connection_details, consumer_document, fetch_clients
 from brokers.http_api.errors import bad_request
@@ -73,7 +74,9 @@ def _document(request: Request, row: Row, statistics: QueueStatistics | None) ->
 def _client_details(request: Request, row: Row) -> dict[str, Any]:
     cluster = request.cluster
     consumers = (
-        fetch_clients(cluster, "consumers", vhost=row["vhost"], queue=row["name"]) if row["consumers"] else []
+        fetch_clients(cluster, api.ListClientDetails("consumers", vhost=row["vhost"], queue=row["name"]))
+        if row["consumers"]
+        else []
     )
     document: dict[str, Any] = {
         "consumer_details": [consumer_document(consumer) for consumer in consumers],
@@ -88,6 +91,6 @@ def _client_details(request: Request, row: Row) -> dict[str, Any]:
         "deliveries": [],
     }
     if owner := declaration(row).get("owner"):
-        for connection in fetch_clients(cluster, "connections", id=owner):
+        for connection in fetch_clients(cluster, api.ListClientDetails("connections", id=owner)):
             document["owner_pid_details"] = connection_details(connection)
     return document

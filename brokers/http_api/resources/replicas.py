@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 from pydantic import BaseModel
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError, timed_out
 from brokers.http_api.errors import bad_request
 from brokers.http_api.listing import Document
@@ -39,7 +40,7 @@ class _Growth(BaseModel):
 def add_replica(request: Request, vhost: str, name: str) -> Response:
     """Add a replica of a queue on `node`."""
     node = _require_node(request, request.parse(_Member).node)
-    request.change("add_replica", vhost=vhost, name=name, node=node, idempotent=True)
+    request.change(api.AddReplica(vhost=vhost, name=name, node=node, idempotent=True))
     return NO_CONTENT
 
 
@@ -47,7 +48,7 @@ def add_replica(request: Request, vhost: str, name: str) -> Response:
 def delete_replica(request: Request, vhost: str, name: str) -> Response:
     """Remove the replica of a queue on `node`."""
     node = _require_node(request, request.parse(_Member).node)
-    request.change("remove_replica", vhost=vhost, name=name, node=node, idempotent=True)
+    request.change(api.RemoveReplica(vhost=vhost, name=name, node=node, idempotent=True))
     return NO_CONTENT
 
 
@@ -65,7 +66,7 @@ def grow_replicas(request: Request, node: str) -> Response:
     def needs_replica(members: list[str]) -> bool:
         return node not in members and (body.strategy == "all" or len(members) % 2 == 0)
 
-    return _change_replicas(request, "add_replica", node, queues, needs_replica)
+    return _change_replicas(request, api.AddReplica, node, queues, needs_replica)
 
 
 @routes.add("DELETE", "queues/quorum/replicas/on/{node}/shrink", "administrator")
@@ -73,14 +74,14 @@ def shrink_replicas(request: Request, node: str) -> Response:
     """Remove all replicas on a node."""
     node = _require_node(request, node)
     queues = replicated_queues(request.cluster.snapshot())
-    return _change_replicas(request, "remove_replica", node, queues, lambda members: node in members)
+    return _change_replicas(request, api.RemoveReplica, node, queues, lambda members: node in members)
 
 
 @routes.add("POST", "rebalance/queues", "administrator")
 def rebalance_leaders(request: Request) -> Response:
     """Spread the queue leaders evenly over the nodes."""
     deadline = time.monotonic() + REBALANCE_TIME_LIMIT_S
-    while request.change("rebalance")["moves"]:
+    while request.change(api.Rebalance())["moves"]:
         if time.monotonic() > deadline:
             raise timed_out(
                 f"leaders are still unbalanced after {REBALANCE_TIME_LIMIT_S:g} s; repeat the request"
@@ -89,19 +90,19 @@ def rebalance_leaders(request: Request) -> Response:
 
 
 def _require_node(request: Request, name: str) -> str:
-    if name not in request.cluster.call("cluster_info")["nodes"]:
+    if name not in request.cluster.call(api.GetClusterInfo())["nodes"]:
         raise bad_request("Node is not a cluster member")
     return name
 
 
 def _change_replicas(
     request: Request,
-    method: str,
+    command: type[api.AddReplica],
     node: str,
     queues: Iterable[Document],
     is_needed: Callable[[list[str]], bool],
 ) -> Response:
-    """Call ``method`` for every queue for whose replica nodes it ``is_needed``.
+    """Run ``command`` for every queue for whose replica nodes it ``is_needed``.
 
     Raises ``ApiError`` 400 afterwards if it was rejected for any queue.
     """
@@ -112,7 +113,7 @@ def _change_replicas(
             # The cache lists every queue, but its replicas can predate the previous request.
             replicas = fetch_queue(request.cluster, vhost, name)["replicas"]
             if is_needed([replica["node"] for replica in replicas]):
-                request.change(method, vhost=vhost, name=name, node=node, idempotent=True)
+                request.change(command(node, idempotent=True, vhost=vhost, name=name))
         except ControlError as error:
             if error.code not in (CONFLICT, NOT_FOUND):
                 raise

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, BeforeValidator, StrictInt
 
+from brokers.engine.control import api
 from brokers.engine.control.definitions import split_tags
 from brokers.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.engine.core.metadata import passwords
@@ -94,12 +95,13 @@ def put_user(request: Request, name: str) -> Response:
         raise bad_request(str(error)) from None
     legacy_tags = ["administrator"] if body.administrator else []
     result = request.change(
-        "set_user",
-        name=name,
-        tags=legacy_tags if body.tags is None else body.tags,
-        password=body.password or None,
-        password_hash=password_hash,
-        limits=body.limits,
+        api.SetUser(
+            name=name,
+            tags=legacy_tags if body.tags is None else body.tags,
+            password=body.password or None,
+            password_hash=password_hash,
+            limits=body.limits,
+        )
     )
     return created_or_updated(result["created"])
 
@@ -107,7 +109,7 @@ def put_user(request: Request, name: str) -> Response:
 @routes.add("DELETE", "users/{name}", "administrator")
 def delete_user(request: Request, name: str) -> Response:
     """Delete a user and close the user's connections."""
-    request.change("delete_user", name=name)
+    request.change(api.DeleteUser(name=name))
     return NO_CONTENT
 
 
@@ -116,7 +118,7 @@ def delete_users(request: Request) -> Response:
     """Delete the users named in `users`. Unknown names are ignored."""
     for name in request.parse(BulkDeleteBody).users:
         try:
-            request.change("delete_user", name=name)
+            request.change(api.DeleteUser(name=name))
         except ControlError as error:
             if error.code != NOT_FOUND:
                 raise
@@ -142,7 +144,7 @@ def put_user_limit(request: Request, user: str, name: str) -> Response:
     value = request.parse(LimitBody).value
     if not request.definitions("users", name=user):
         raise bad_request(f"no_such_user: {user}")
-    request.change("set_user_limits", user=user, limits={name: value})
+    request.change(api.SetUserLimits(user=user, limits={name: value}))
     return NO_CONTENT
 
 
@@ -152,5 +154,5 @@ def delete_user_limit(request: Request, user: str, name: str) -> Response:
     if not request.definitions("users", name=user):
         raise missing_resource("user_not_found")
     if name in USER_LIMITS:
-        request.change("set_user_limits", user=user, limits={name: -1})
+        request.change(api.SetUserLimits(user=user, limits={name: -1}))
     return NO_CONTENT

@@ -8,9 +8,11 @@ from typing import Any
 
 from pydantic import AliasChoices, BaseModel, Field
 
+from brokers.engine.control import api
+from brokers.engine.control.definition_rows import VHost
 from brokers.engine.control.protocol import CONFLICT, ControlError
 from brokers.http_api.errors import ApiError, bad_request, missing_resource, not_found
-from brokers.http_api.listing import Document, item_response, list_response
+from brokers.http_api.listing import item_response, list_response
 from brokers.http_api.messages import NO_CONTENT, Request, Response, created_or_updated
 from brokers.http_api.resources.users import LimitBody, Tags
 from brokers.http_api.routing import Routes
@@ -32,7 +34,7 @@ class VHostBody(BaseModel):
 @routes.add("GET", "vhosts")
 def list_vhosts(request: Request) -> Response:
     """List the virtual hosts that the user may see."""
-    rows = [row for row in request.cluster.call("list_vhosts") if request.user.can_monitor(row["name"])]
+    rows = [row for row in request.cluster.call(api.ListVhosts()) if request.user.can_monitor(row.name)]
     return list_response(request, vhost_documents(request, rows), is_paginated=True)
 
 
@@ -48,18 +50,19 @@ def put_vhost(request: Request, vhost: str) -> Response:
     """Create a virtual host or replace its metadata. The user who creates it gets all permissions in it."""
     body = request.parse(VHostBody)
     result = request.change(
-        "set_vhost",
-        name=vhost,
-        description=body.description,
-        tags=body.tags or [],
-        default_queue_type=body.default_queue_type or "",
+        api.SetVhost(
+            name=vhost,
+            description=body.description,
+            tags=body.tags or [],
+            default_queue_type=body.default_queue_type or "",
+        )
     )
     if result["created"]:
         grant_all_permissions(request, vhost)
     if body.tracing is not None:
-        request.change("set_tracing", vhost=vhost, on=body.tracing)
+        request.change(api.SetTracing(vhost=vhost, on=body.tracing))
     if body.protected_from_deletion is not None:
-        request.change("set_deletion_protection", vhost=vhost, on=body.protected_from_deletion)
+        request.change(api.SetDeletionProtection(vhost=vhost, on=body.protected_from_deletion))
     return created_or_updated(result["created"])
 
 
@@ -67,9 +70,9 @@ def put_vhost(request: Request, vhost: str) -> Response:
 def delete_vhost(request: Request, vhost: str) -> Response:
     """Delete a virtual host with all its queues and messages, unless it is protected."""
     try:
-        request.change("delete_vhost", name=vhost)
+        request.change(api.DeleteVhost(name=vhost))
     except ControlError as error:
-        if error.code == CONFLICT and find_vhost(request, vhost).get("is_protected"):
+        if error.code == CONFLICT and find_vhost(request, vhost).is_protected:
             reason = f"Refusing to delete virtual host '{vhost}' because it is protected from deletion"
             raise ApiError(HTTPStatus.PRECONDITION_FAILED, "precondition_failed", reason) from None
         raise
@@ -82,14 +85,14 @@ def enable_deletion_protection(request: Request, vhost: str) -> Response:
     if not request.has_vhost(vhost):
         reason = f"Cannot enable deletion protection of virtual host '{vhost}' because it does not exist"
         raise missing_resource(reason)
-    request.change("set_deletion_protection", vhost=vhost, on=True)
+    request.change(api.SetDeletionProtection(vhost=vhost, on=True))
     return NO_CONTENT
 
 
 @routes.add("DELETE", "vhosts/{vhost}/deletion/protection", "administrator")
 def disable_deletion_protection(request: Request, vhost: str) -> Response:
     """Remove the deletion protection of a virtual host."""
-    request.change("set_deletion_protection", vhost=vhost, on=False)
+    request.change(api.SetDeletionProtection(vhost=vhost, on=False))
     return NO_CONTENT
 
 
@@ -108,9 +111,9 @@ def start_vhost(request: Request, vhost: str, node: str) -> Response:
 def list_vhost_limits(request: Request, vhost: str | None = None) -> Response:
     """List the limits of virtual hosts."""
     limits = (
-        {"vhost": row["name"], "value": row["limits"]}
-        for row in request.cluster.call("list_vhosts")
-        if row["limits"] and vhost in (None, row["name"]) and request.user.can_monitor(row["name"])
+        {"vhost": row.name, "value": row.limits}
+        for row in request.cluster.call(api.ListVhosts())
+        if row.limits and vhost in (None, row.name) and request.user.can_monitor(row.name)
     )
     return list_response(request, limits)
 
@@ -118,50 +121,49 @@ def list_vhost_limits(request: Request, vhost: str | None = None) -> Response:
 @routes.add("PUT", "vhost-limits/{vhost}/{name}", "administrator")
 def put_vhost_limit(request: Request, vhost: str, name: str) -> Response:
     """Set the `max-connections` or `max-queues` of a virtual host."""
-    request.change("set_vhost_limits", vhost=vhost, limits={name: request.parse(LimitBody).value})
+    request.change(api.SetVhostLimits(vhost=vhost, limits={name: request.parse(LimitBody).value}))
     return NO_CONTENT
 
 
 @routes.add("DELETE", "vhost-limits/{vhost}/{name}", "administrator")
 def delete_vhost_limit(request: Request, vhost: str, name: str) -> Response:
     """Remove a limit of a virtual host."""
-    request.change("set_vhost_limits", vhost=vhost, limits={name: None})
+    request.change(api.SetVhostLimits(vhost=vhost, limits={name: None}))
     return NO_CONTENT
 
 
-def vhost_documents(request: Request, rows: Sequence[Document]) -> list[dict[str, Any]]:
-    """Return the API's representation of the ``VHost`` rows of the control API."""
+def vhost_documents(request: Request, rows: Sequence[VHost]) -> list[dict[str, Any]]:
+    """Return the API's representation of virtual hosts."""
     cluster_state = _node_states(request)
-    statistics = vhost_statistics(request, [row["name"] for row in rows])
+    statistics = vhost_statistics(request, [row.name for row in rows])
     return [
         {
-            "name": row["name"],
+            "name": row.name,
             **(metadata := vhost_metadata(row)),
-            "protected_from_deletion": row.get("is_protected", False),
+            "protected_from_deletion": row.is_protected,
             "metadata": metadata,
-            "tracing": row["tracing"],
+            "tracing": row.tracing,
             "cluster_state": cluster_state,
-            **statistics[row["name"]],
+            **statistics[row.name],
         }
         for row in rows
     ]
 
 
-def vhost_metadata(row: Document) -> dict[str, Any]:
-    """Return the ``metadata`` field for a ``VHost`` row of the control API."""
+def vhost_metadata(row: VHost) -> dict[str, Any]:
+    """Return the ``metadata`` field of a virtual host."""
     return {
-        "description": row["description"],
-        "tags": row["tags"],
-        "default_queue_type": row.get("default_queue_type") or "classic",
-        **({"protected_from_deletion": True} if row.get("is_protected") else {}),
+        "description": row.description,
+        "tags": row.tags,
+        "default_queue_type": row.default_queue_type or "classic",
+        **({"protected_from_deletion": True} if row.is_protected else {}),
     }
 
 
-def find_vhost(request: Request, name: str) -> Document:
-    """Return the ``VHost`` row of the control API. Raises ``ApiError`` 404."""
-    rows: list[Document] = request.cluster.call("list_vhosts")
-    for row in rows:
-        if row["name"] == name:
+def find_vhost(request: Request, name: str) -> VHost:
+    """Return a virtual host. Raises ``ApiError`` 404."""
+    for row in request.cluster.call(api.ListVhosts()):
+        if row.name == name:
             return row
     raise not_found()
 
@@ -169,10 +171,10 @@ def find_vhost(request: Request, name: str) -> Document:
 def grant_all_permissions(request: Request, vhost: str) -> None:
     """Give the requesting user access to a virtual host that the user has created, as RabbitMQ does."""
     request.change(
-        "set_permissions", user=request.user.name, vhost=vhost, configure=".*", write=".*", read=".*"
+        api.SetPermissions(user=request.user.name, vhost=vhost, configure=".*", write=".*", read=".*")
     )
 
 
 def _node_states(request: Request) -> dict[str, str]:
-    nodes = request.cluster.call("cluster_info")["nodes"]
+    nodes = request.cluster.call(api.GetClusterInfo())["nodes"]
     return {name: "running" if is_reachable else "nodedown" for name, is_reachable in nodes.items()}

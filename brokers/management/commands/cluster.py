@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from brokers.engine.config import ClusterConfig, ConfigError, normalize_host
+from brokers.engine.control import api
 from brokers.engine.control.client import ControlClient
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.control.rows import Node, parse_row
@@ -149,9 +150,9 @@ class Command(StandaloneCommand):
         from brokers.utils.installation import format_join_command  # It reads Django's settings.
 
         config = ClusterConfig.load(home)
-        control, params = ControlClient.from_config(config), {"report": new_report(config)}
+        control = ControlClient.from_config(config)
         local_node = next((node.name for node in config.local_nodes), None)
-        invitation = control.call("invite", params, node=local_node)["invitation"]
+        invitation = control.send(api.Invite(new_report(config)), node=local_node)["invitation"]
         self.stdout.write(
             f"Run this command on the new machine within one hour:\n\n  {format_join_command(invitation)}\n"
         )
@@ -177,7 +178,7 @@ class Command(StandaloneCommand):
     def _scan(self, home: Path) -> None:
         config = ClusterConfig.load(home)
         for node in config.local_nodes:
-            ControlClient.from_config(config).call("start_disk_scan", node=node.name)
+            ControlClient.from_config(config).send(api.StartDiskScan(), node=node.name)
             self.stdout.write(f"Started the disk scan of {node.name}.")
 
     def _salvage(self, home: Path, options: dict[str, Any]) -> None:
@@ -221,7 +222,7 @@ class Command(StandaloneCommand):
             config = ClusterConfig.load(home)
             try:
                 control = ControlClient.from_config(config)
-                snapshot = control.call("snapshot")
+                snapshot = control.send(api.GetSnapshot())
                 state, waiting = _status_from_snapshot(snapshot), diagnose(control, snapshot)
             except ControlError as error:
                 failure, state = error.text, _status_when_down(config)
@@ -245,10 +246,10 @@ class Command(StandaloneCommand):
 def _audit_removal(config: ClusterConfig, keep: Collection[str], state: str, nodes: Sequence[str]) -> None:
     """Store a report on every machine that stays, because the console may read it from any of them."""
     control = ControlClient.from_config(config)
-    params = {"report": new_report(config, nodes=list(nodes), state=state)}
+    command = api.NoteRemoval(new_report(config, nodes=list(nodes), state=state))
     for name in (node.name for node in config.nodes if node.host in keep):
         try:
-            control.call("note_removal", params, node=name)
+            control.send(command, node=name)
         except ControlError as error:
             raise CommandError(
                 f"{name} could not store the audit report that the removal of {', '.join(nodes)} has {state}: "
@@ -277,7 +278,7 @@ def _layout(options: dict[str, Any]) -> tuple[int | None, int | None, str | None
     )
 
 
-def _status_from_snapshot(snapshot: dict[str, Any]) -> dict[str, Any]:
+def _status_from_snapshot(snapshot: api.Snapshot) -> dict[str, Any]:
     def select(rows: list[dict[str, Any]], *names: str) -> list[dict[str, Any]]:
         return [{name: row[name] for name in names} for row in rows]
 

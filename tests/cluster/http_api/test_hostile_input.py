@@ -7,7 +7,7 @@ import json
 import httpx
 import pytest
 
-from brokers.engine.management.admin import MAX_NAME_CHARACTERS
+from brokers.engine.control.api import MAX_NAME_CHARACTERS
 from brokers.http_api.messages import MAX_ITEM_BYTES
 from brokers.http_api.prometheus.exposition import Exposition
 from tests.cluster.harness import Cluster

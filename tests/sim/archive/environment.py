@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import Any, Self
+from typing import Self
 
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.logs import EmbeddedLogs
@@ -16,6 +16,7 @@ from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound
 from brokers.backups.archive.store import ArchiveStore
 from brokers.backups.errors import StoreFailed, StoreUnavailable
 from brokers.backups.store import Store
+from brokers.engine.control import api
 from brokers.engine.control.protocol import NOT_FOUND, ControlError
 from tests.sim.system import threads
 from tests.sim.system.loop import owner
@@ -70,9 +71,7 @@ class Source:
     def content(self) -> EmbeddedContent:
         return EmbeddedContent(self._call)
 
-    def _call(
-        self, method: str, params: dict[str, Any], timeout: float = 5.0, node: str | None = None
-    ) -> Any:
+    def _call(self, command: api.Command[api.Result], node: str | None = None) -> api.Result:
         world = self._world
         threads.sleep(world.rng.choice([0.001, 0.001, 0.02, 0.2]))
         name = node or world.rng.choice(world.names)
@@ -80,21 +79,22 @@ class Source:
         if not process.alive or name not in world.nodes or not world.nodes[name].local.ready.is_set():
             raise ClusterUnavailable(f"{name} is down")
         if (
-            method == "archive_read"
-            and params["first"] <= self.damaged.get(params["group"], 0) <= params["last"]
+            isinstance(command, api.ArchiveRead)
+            and command.first <= self.damaged.get(command.group, 0) <= command.last
         ):
             raise ClusterError("the entry is damaged")
         context, done = copy_context(), threads.Event()
         context.run(owner.set, process)
         task = asyncio.create_task(
-            world.apis[name].call(method, json.loads(json.dumps(params))), context=context
+            world.apis[name].call(command.method, json.loads(json.dumps(command.to_params()))),
+            context=context,
         )
         task.add_done_callback(lambda task: task.exception())  # A call that timed out may fail later.
         task.add_done_callback(lambda task: done.set())
-        if not done.wait(timeout):
+        if not done.wait(command.timeout_s):
             raise ClusterUnavailable(f"{name} did not respond")
         try:
-            return task.result()
+            return command.parse_result(task.result())
         except ControlError as error:
             raise (NotFound if error.code == NOT_FOUND else ClusterUnavailable)(error.text) from error
 

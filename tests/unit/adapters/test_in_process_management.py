@@ -9,7 +9,6 @@ from typing import Any, Final
 import pytest
 
 from brokers.adapters.embedded.administration import EmbeddedAdministration
-from brokers.adapters.embedded.calls import COMMIT_TIMEOUT_S
 from brokers.adapters.errors import (
     ClusterError,
     NotFound,
@@ -19,6 +18,7 @@ from brokers.adapters.errors import (
 )
 from brokers.adapters.interfaces.administration import Administration, Permission, TopicPermission
 from brokers.adapters.interfaces.topology import Policy
+from brokers.engine.control import api
 
 VHOST: Final = ".."
 """A name that a URL cannot address."""
@@ -64,13 +64,13 @@ CHANGES: Final[dict[str, tuple[Callable[[Administration], None], dict[str, Any]]
 def test_change_is_one_control_call(method: str) -> None:
     calls = []
 
-    def node(*arguments: object) -> dict[str, Any]:
-        calls.append(arguments)
+    def node(command: api.Command[Any], node: str | None = None) -> Any:
+        calls.append((command.method, command.to_params()))
         return {"created": True, "existed": True}
 
     change, params = CHANGES[method]
     change(EmbeddedAdministration(node))
-    assert calls == [(method, params, COMMIT_TIMEOUT_S)]
+    assert calls == [(method, params)]
 
 
 @pytest.mark.parametrize("method", CHANGES)
@@ -78,7 +78,7 @@ def test_change_is_one_control_call(method: str) -> None:
 def test_change_raises_the_error_of_the_node(method: str, error_class: type[ClusterError]) -> None:
     error = error_class("the node's translatable text")
 
-    def fail(*arguments: object) -> None:
+    def fail(*arguments: object, node: str | None = None) -> Any:
         raise error
 
     with pytest.raises(ClusterError) as raised:
@@ -86,9 +86,13 @@ def test_change_raises_the_error_of_the_node(method: str, error_class: type[Clus
     assert raised.value is error
 
 
+def answering(**results: object) -> Any:
+    return lambda command: command.parse_result(results[command.method])
+
+
 def test_clearing_a_missing_permission_raises_not_found() -> None:
     with pytest.raises(NotFound):
-        EmbeddedAdministration(lambda *arguments: {"existed": False}).clear_permission(USER, VHOST)
+        EmbeddedAdministration(answering(delete_permissions={"existed": False})).clear_permission(USER, VHOST)
 
 
 def test_reads_return_the_matching_rows_of_the_node() -> None:
@@ -97,7 +101,7 @@ def test_reads_return_the_matching_rows_of_the_node() -> None:
         "list_topic_permissions": [asdict(TOPIC_PERMISSION)],
         "list_vhosts": [{"name": VHOST, "limits": {"max-queues": -1}}],
     }
-    administration = EmbeddedAdministration(lambda method, params: results[method])
+    administration = EmbeddedAdministration(answering(**results))
     assert administration.permissions(user=USER) == (PERMISSION,)
     assert administration.topic_permissions(vhost=VHOST) == (TOPIC_PERMISSION,)
     assert administration.stored_limits(VHOST) == {"max-queues": -1}

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
+from brokers.engine.control.overview_rows import Traffic
 from brokers.engine.control.protocol import UNAVAILABLE, ControlError
 from brokers.engine.control.rows import Row
 from brokers.engine.management.queue_stats import EMPTY_ROW
@@ -87,8 +88,8 @@ def test_invalid_sample_range_is_rejected(step: str) -> None:
 
 
 def test_kinds_of_delivery_add_up_to_deliver_get() -> None:
-    counters = {"deliver": [10, 5.0], "auto": [3, 1.0], "get": [2, 0.0], "get_auto": [1, 0.0]}
-    stats = message_stats([{"vhosts": {"/": counters, "other": counters}}] * 2, ["/"], [])
+    counters = {"deliver": (10, 5.0), "auto": (3, 1.0), "get": (2, 0.0), "get_auto": (1, 0.0)}
+    stats = message_stats([Traffic("node1", {}, {"/": counters, "other": counters}, {})] * 2, ["/"], [])
     totals = [stats[name] for name in ("deliver_get", "deliver", "deliver_no_ack", "get", "get_no_ack")]
     assert totals == [20, 10, 6, 2, 2]
     assert stats["deliver_details"] == {"rate": 8.0}

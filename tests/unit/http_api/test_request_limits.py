@@ -12,6 +12,7 @@ import httpx
 import pytest
 from uvicorn.server import ServerState
 
+from brokers.engine.control.api import Authenticate
 from brokers.engine.control.gate import Gate
 from brokers.engine.control.protocol import access_refused
 from brokers.http_api import dispatch, login_queue
@@ -32,8 +33,8 @@ class StubNode:
     def __init__(self) -> None:
         self.throttle_ended = threading.Event()
 
-    def call(self, method: str, /, **params: object) -> Any:
-        if params["user"] == "guest":
+    def call(self, command: Authenticate) -> Any:
+        if command.user == "guest":
             return {"tags": ["administrator"], "vhosts": ["/"]}
         assert self.throttle_ended.wait(WAIT_TIMEOUT_S)
         raise access_refused("refused")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from brokers.engine.node.cluster.survivors import Survivor
+from brokers.engine.control.api import Survivor
 from brokers.supervisor.diagnosis import explain
 
 

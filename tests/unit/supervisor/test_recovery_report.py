@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from brokers.engine.config import ClusterConfig
-from brokers.engine.node.cluster.survivors import Survivor
+from brokers.engine.control.api import Command, Survivor
 from brokers.supervisor.forced_recovery import ForcedRecovery
 
 
@@ -28,8 +28,8 @@ def test_report_counts_the_queues_that_the_damaged_topology_does_not_have(
         },
     }
 
-    async def call(self: ForcedRecovery, node: str, method: str) -> Any:
-        return responses[method]
+    async def call(self: ForcedRecovery, node: str, command: Command[Any]) -> Any:
+        return responses[command.method]
 
     monkeypatch.setattr(ForcedRecovery, "_call", call)
     lines: list[str] = []

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Final
 
-from brokers.adapters.interfaces.dead_letters import Bucket, DeadLetterGroup, DeadLetterSummary
+from brokers.adapters.interfaces.dead_letters import DeadLetterSummary
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd
 from brokers.adapters.types import QueueKey
@@ -48,17 +48,5 @@ def summarize_dead_letters(reader: QueueReader) -> DeadLetterSummary:
         labels[message.position] = causes.setdefault(message.cause, message.cause), (message.at or 0) * 1000
         latest = max(latest, message.dead_lettered_at)
         are_all_dated = are_all_dated and message.dead_lettered_at > 0
-    grouping = group_by_cause(labels)
-    return DeadLetterSummary(
-        tuple(
-            DeadLetterGroup(**{**row, "oldest": row["oldest"] or None, "newest": row["newest"] or None})
-            for row in grouping["groups"]
-        ),
-        grouping["group_count"],
-        grouping["counted"],
-        reader.ready,
-        QueueEnd.from_queue(
-            latest, reader.ready, are_all_dated and reader.delivered_count == reader.ready
-        ).number,
-        tuple(Bucket(**row) for row in grouping["over_time"]),
-    )
+    end = QueueEnd.from_queue(latest, reader.ready, are_all_dated and reader.delivered_count == reader.ready)
+    return group_by_cause(labels, reader.ready, end.number)

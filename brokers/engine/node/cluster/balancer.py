@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.placement import (
     LeaderTransfer,
@@ -38,6 +39,7 @@ class Balancer:
         self._directory = cluster.directory
         self._replication = cluster.replication
         self._calls = cluster.calls
+        self._me = cluster.local.me.id
         self._queues = queues
         self._disks = disks
         self._balance_after_s = env.MQ_BALANCE_AFTER
@@ -141,9 +143,9 @@ class Balancer:
             if info is None or (deadline is not None and self._scheduler.now() > deadline):
                 continue
             target = self._directory.node_name(move.target)
-            params = {"vhost": info.vhost, "name": info.name, "target": target, "if_caught_up": True}
+            command = api.TransferLeadership(target, if_caught_up=True, vhost=info.vhost, name=info.name)
             try:
-                await self._calls.call("transfer_leadership", params)
+                await self._calls.call_node(self._me, command)
             except ControlError as error:
                 _log.info("could not transfer the leadership of queue %r: %s", info.name, error.text)
                 self._retry_at[move.group] = self._scheduler.now() + RETRY_AFTER_S

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from brokers.engine.control.discovery import encode_answer
-from brokers.engine.control.params import Params
+from brokers.engine.control import api
+from brokers.engine.control.discovery import MachineState
 from brokers.engine.core.formation import KnownNode, Member
 from brokers.engine.files import write_atomically
 from brokers.engine.node.cluster.peers import SUSPECT_AFTER_S, Peers
@@ -34,7 +34,7 @@ class DiscoveryApi(Api):
         self._peers = peers
         self._lease = lease
 
-    async def do_discover(self, params: Params) -> object:
+    async def do_discover(self, command: api.Discover) -> MachineState:
         config, state = self._local.config, self._state
         # The metadata is empty or outdated until a leader has confirmed the log.
         nodes = {
@@ -51,9 +51,9 @@ class DiscoveryApi(Api):
         # Read last: a removal is recorded before its node leaves the configuration.
         removals = await asyncio.to_thread(_read_removals, config.folder)
         ages = tuple((host, max(0.0, time.time() - at)) for host, at in removals.items())
-        return encode_answer(
-            Member(config.host, config.cluster_id, is_serving, tuple(nodes.values()), next_id, ages)
-        )
+        return {
+            "member": Member(config.host, config.cluster_id, is_serving, tuple(nodes.values()), next_id, ages)
+        }
 
     def _linked_boot(self, node: int) -> int:
         if node == self._local.me.id:

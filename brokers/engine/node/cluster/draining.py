@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from brokers.engine.control.rows import DrainStatus, Row, row_of
+from brokers.engine.control.rows import DrainStatus
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.core.raft.types import ChangeRefused, Status
 
@@ -69,7 +69,7 @@ class Draining:
                 _log.info("closed %d client connections because %s is drained", closed, info.name)
         self._scheduler.wake()
 
-    def progress(self, node: int, connections: int) -> Row:
+    def progress(self, node: int, connections: int) -> DrainStatus:
         """Return the drain progress of ``node``, as far as this node knows it."""
         state = self._metadata.state
         live = set(self._directory.live_nodes())
@@ -80,8 +80,7 @@ class Draining:
             if info.home is None and self._queues.leader_of(group) == node
         ]
         stuck = [group for group in led_groups if candidates.isdisjoint(state.by_group[group].replicas)]
-        return row_of(
-            DrainStatus,
+        return DrainStatus(
             node=state.nodes[node].name,
             draining=node in state.draining,
             leaders=len(led_groups) if node in live else 0,

@@ -15,13 +15,15 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Hashable
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import Struct
 
 from brokers.engine import resolver
 from brokers.engine.config import ClusterConfig, ConfigError, NodeConfig, normalize_host
-from brokers.engine.control.client import Endpoint, NodeUnreachable, call_once
-from brokers.engine.control.params import Params, number, table, text
-from brokers.engine.control.protocol import ControlError, LineStream, bad_params
+from brokers.engine.control import api
+from brokers.engine.control.client import Endpoint, NodeUnreachable, send_once
+from brokers.engine.control.protocol import ControlError, LineStream, bad_params, validate
 from brokers.engine.hosts import LOOPBACK
 from brokers.engine.node.cluster.peers import CONNECT_TIMEOUT_S, SUSPECT_AFTER_S
 from brokers.engine.node.cluster.rpc import Api
@@ -37,6 +39,11 @@ MAX_SEARCH_INTERVAL_S: Final = 4.0
 """The interval doubles up to this limit while a node stays away. A node that starts announces itself sooner."""
 
 _log = logging.getLogger(__name__)
+
+
+class _Hello(Struct):
+    id: int
+    host: str
 
 
 class Sighting(NamedTuple):
@@ -101,8 +108,7 @@ class Locator(Api):
             for peer in self._peers.links:
                 self._spawn(("ask", peer), partial(self._ask_peer, tls, peer, missing))
 
-    async def do_linked_hosts(self, params: Params) -> object:
-        """Return the hosts of the nodes that this node has a link to, by node ID."""
+    async def do_linked_hosts(self, command: api.GetLinkedHosts) -> api.LinkedHosts:
         return {"hosts": {str(node_id): host for node_id, host in self._peers.linked_hosts().items()}}
 
     async def _ask_peer(self, tls: TlsContexts, peer: int, missing: list[NodeConfig]) -> None:
@@ -111,12 +117,12 @@ class Locator(Api):
         The metadata cannot tell: a node commits its host only once it has a link to the leader.
         """
         try:
-            hosts = table(cast(Params, await self._calls.call_node(peer, "linked_hosts", {})), "hosts")
+            hosts = (await self._calls.call_node(peer, api.GetLinkedHosts()))["hosts"]
         except ControlError as error:
             _log.debug("Node %s did not report its links: %s", peer, error)
             return
         for node in missing:
-            if isinstance(host := hosts.get(str(node.id)), str):
+            if host := hosts.get(str(node.id)):
                 self._start_visit(tls, host, node.peer)
 
     def _start_visit(self, tls: TlsContexts, host: str, port: int) -> None:
@@ -129,11 +135,9 @@ class Locator(Api):
                 continue
             self._consider(tls, sighting.node_id, sighting.host)
             endpoint = Endpoint(f"node {sighting.node_id}", sighting.address, port, node_id=sighting.node_id)
-            params = {"id": self._local.me.id, "host": self._local.me.host}
+            command = api.AnnounceHost(self._local.me.id, self._local.me.host)
             try:
-                await call_once(
-                    endpoint, self._credentials.secrets.current, tls.client, "announce_host", params
-                )
+                await send_once(endpoint, self._credentials.secrets.current, tls.client, command)
             except (ControlError, NodeUnreachable) as error:
                 _log.debug("Cannot announce this node's host to %s: %s", endpoint, error)
 
@@ -153,27 +157,25 @@ class Locator(Api):
                 stream = LineStream(*await asyncio.open_connection(address, port, ssl=tls.client))
                 try:
                     certificate = stream.certificate
-                    hello = table(await stream.read(), "hello")
+                    hello = validate((await stream.read()).get("hello"), _Hello, "hello")
                 finally:
                     stream.abort()
-            node = self._remote_nodes().get(number(hello, "id"))
+            node = self._remote_nodes().get(hello.id)
             if node is None or not self._peers.is_trusted(node.id, certificate):
                 return None
-            return Sighting(node.id, text(hello, "host"), address)
+            return Sighting(node.id, hello.host, address)
         except (ControlError, EOFError, OSError) as error:
             _log.debug("No node of this cluster answers at %s, port %s: %r", address, port, error)
             return None
 
     # -- verifying a move -----------------------------------------------------------------------------
 
-    async def do_announce_host(self, params: Params) -> object:
-        """Start to verify that the node ``id`` has moved to ``host``."""
-        node_id, host = number(params, "id"), text(params, "host")
+    async def do_announce_host(self, command: api.AnnounceHost) -> None:
+        node_id, host = command.id, command.host
         if not _is_remote_host(host):
             raise bad_params(f"{host!r:.260} is not a DNS name or IP address that other machines can reach")
         if (tls := self._credentials.links) is not None:
             self._consider(tls, node_id, host)
-        return {}
 
     def _consider(self, tls: TlsContexts, node_id: int, host: str) -> None:
         node = self._remote_nodes().get(node_id)

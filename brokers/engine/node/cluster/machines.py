@@ -24,9 +24,8 @@ from brokers.engine.config import (
     ConfigError,
     NodeConfig,
 )
-from brokers.engine.control import protocol
+from brokers.engine.control import api, protocol
 from brokers.engine.control.join_secret import check_shown_certificate
-from brokers.engine.control.params import Params, number, table, text
 from brokers.engine.control.protocol import JOIN_SECRET, ControlError, auth_failed, bad_params, conflict
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.metadata import commands
@@ -43,7 +42,7 @@ from brokers.engine.node.cluster.admissions import (
 )
 from brokers.engine.node.cluster.discovery import record_removals
 from brokers.engine.node.cluster.peers import JSON
-from brokers.engine.node.cluster.rpc import Api, Committer
+from brokers.engine.node.cluster.rpc import Api, Committer, report_time
 from brokers.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
 from brokers.engine.node_names import name_for_host, numbered_name
 from brokers.environment import MAX_NODES, ZONE_PATTERN
@@ -185,17 +184,12 @@ class Machines(Api):
 
     # -- joining --------------------------------------------------------------------------------------
 
-    async def do_invite(self, params: Params) -> object:
-        """Create an invitation: the address to call and a secret.
-
-        A caller without an audit database passes a ``report``. All machines store it, because any of them may
-        run the console.
-        """
+    async def do_invite(self, command: api.Invite) -> api.Invitation:
         me = self._local.me
         if self._credentials.links is None:
             raise conflict(coded_text(TextCode.LOOPBACK_ONLY))
-        if "report" in params:
-            await self._calls.call_all("note_invitation", params)
+        if command.report is not None:
+            await self._calls.call_all(api.NoteInvitation(command.report))
         name, secret = secrets.token_hex(4), secrets.token_urlsafe(18)
         now = self._scheduler.now()
         self._invitations = {k: v for k, v in self._invitations.items() if now - v[1] < INVITATION_TTL_S}
@@ -205,17 +199,14 @@ class Machines(Api):
             "seconds": INVITATION_TTL_S,
         }
 
-    async def do_note_invitation(self, params: Params) -> object:
-        """Store the audit ``report`` of an invitation."""
-        return await self._save_report(INVITATIONS, table(params, "report"))
+    async def do_note_invitation(self, command: api.NoteInvitation) -> None:
+        await self._save_report(INVITATIONS, command.report)
 
-    async def do_note_removal(self, params: Params) -> object:
-        """Store an audit ``report`` of ``mqconsole cluster shrink``."""
-        return await self._save_report(REMOVALS, table(params, "report"))
+    async def do_note_removal(self, command: api.NoteRemoval) -> None:
+        await self._save_report(REMOVALS, command.report)
 
-    async def _save_report(self, kind: str, report: Params) -> object:
-        await asyncio.to_thread(self._local.config.save_report, kind, number(report, "at", low=0), report)
-        return {}
+    async def _save_report(self, kind: str, report: api.Table) -> None:
+        await asyncio.to_thread(self._local.config.save_report, kind, report_time(report), dict(report))
 
     def revoke_invitations(self) -> None:
         self._invitations.clear()
@@ -247,35 +238,24 @@ class Machines(Api):
             )
         return invitation[0]
 
-    async def do_join(self, params: Params) -> object:
-        """Add a machine with one node to the cluster, and return the configuration that it needs.
-
-        A machine with the address of a lost machine replaces it and takes over its replicas. A machine that was
-        admitted but has never started its node, such as a founder, gets its configuration even without a majority.
-        """
+    async def do_join(self, command: api.Join) -> dict[str, Any]:
         try:
-            return await self._join(params)
+            return await self._join(command)
         except ControlError as error:
-            _log.warning("rejected the join request of machine %.60r: %s", params.get("host"), error.text)
+            _log.warning("rejected the join request of machine %.60r: %s", command.host, error.text)
             raise
 
-    async def _join(self, params: Params) -> object:
-        zone = text(params, "zone", "")
+    async def _join(self, command: api.Join) -> dict[str, Any]:
+        name, host, zone = command.invitation, command.host, command.zone
         if not ZONE_PATTERN.fullmatch(zone):
             raise bad_params(f"{zone!r:.60} is not a valid zone name")
-        host, certificate, name = (
-            text(params, "host"),
-            text(params, "certificate"),
-            text(params, "invitation"),
-        )
-        amqp, peer, management = (
-            number(params, purpose, low=1, below=65_536) for purpose in ("amqp", "peer", "management")
-        )
         self._invitation_secret(name)
         # Read first: a call that outlasts a rotation must not reveal the new secret.
         secret = self._local.config.secret()
         files = self._local.config.inherited_files()
-        applicant = NodeConfig(0, "the new node", host, amqp, peer, management, certificate)
+        applicant = NodeConfig(
+            0, "the new node", host, command.amqp, command.peer, command.management, command.certificate
+        )
         try:
             applicant.validate()
         except ConfigError as error:
@@ -286,8 +266,8 @@ class Machines(Api):
                 # The first request may have been canceled between the commit and the placement.
                 self._start_placement(admitted.id, replaced_nodes(self._state).get(host, set()))
             return join_response(self._local.config, self._state, admitted, secret, files)
-        await self._check_applicant(host, params)
-        await self._check_port(host, peer)
+        await self._check_applicant(command)
+        await self._check_port(host, command.peer)
         replaced = [node for node in self._local.config.nodes if node.host == host]
         departed = {node.id for node in replaced}
         await self.check_queue_quorums(host, departed)
@@ -397,9 +377,10 @@ class Machines(Api):
                     raise  # Otherwise the queue was deleted or changed in the meantime.
         return changed
 
-    async def _check_applicant(self, host: str, params: Params) -> None:
+    async def _check_applicant(self, command: api.Join) -> None:
         """Raise ControlError if the machine cannot join the cluster."""
-        if number(params, "format") < self._state.format:
+        host = command.host
+        if command.format < self._state.format:
             raise ControlError(
                 protocol.VERSION_MISMATCH,
                 "this machine runs an older version of mqconsole than the cluster; install the same version",
@@ -410,7 +391,7 @@ class Machines(Api):
                     f"a rotation has not finished; run 'mqconsole cluster rotate {credential}' on a machine of "
                     "the cluster, then join again"
                 )
-        skew = number(params, "time") - time.time()
+        skew = command.time - time.time()
         if abs(skew) > MAX_CLOCK_SKEW_S:
             raise conflict(
                 f"this machine's clock is {abs(skew):.0f} s {'ahead' if skew > 0 else 'behind'}; "
@@ -427,7 +408,7 @@ class Machines(Api):
     async def _is_running(self, other: int) -> bool:
         """Ping a node. Its link proves nothing, because a link outlives a lost machine for a short time."""
         try:
-            await self._calls.call_node(other, "ping", {})
+            await self._calls.call_node(other, api.Ping())
         except ControlError:
             return False
         return True
@@ -441,7 +422,7 @@ class Machines(Api):
         if not departed:
             return
         queues = [info for info in self._state.queues() if info.replicas]
-        answers, _ = await self._calls.call_all("survivors", {"topology": False})
+        answers, _ = await self._calls.call_all(api.ListSurvivors(topology=False))
         groups = survivors_by_group(answer for node, answer in answers.items() if node not in departed)
         at_risk = []
         for info in queues:

@@ -1,7 +1,6 @@
 """Dispatches control API calls on this node and forwards them to peers.
 
-The method ``do_NAME`` of an ``Api`` subclass handles the call NAME. A method decorated with ``at_leader``
-runs on the node that leads the queue, regardless of which node received the call.
+The method ``do_NAME`` of an ``Api`` subclass handles the command NAME, which ``control.api`` declares.
 """
 
 from __future__ import annotations
@@ -11,19 +10,18 @@ import json
 import logging
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
-from brokers.engine.control import protocol
-from brokers.engine.control.client import IDEMPOTENT_METHODS
-from brokers.engine.control.params import Params, text
+from brokers.engine.control import api, protocol
 from brokers.engine.control.protocol import (
     ControlError,
+    Params,
     bad_params,
-    no_quorum,
     not_found,
     outcome_unknown,
     timed_out,
+    validate,
 )
 from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.amqp.errors import AmqpError
@@ -33,7 +31,6 @@ from brokers.engine.core.metadata.state_machine import Metadata, Result
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.raft.records import UnreadableRecord
-from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.node.cluster.internal_vhost import check_call
 from brokers.engine.node.cluster.peers import JSON, Peers
 from brokers.engine.node.listeners.requests import OutcomeUnknownError, Request
@@ -43,12 +40,10 @@ if TYPE_CHECKING:
     from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
-    from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.queues.replicas import QueueReplica
     from brokers.engine.node.scheduler import Scheduler
 
 QUEUE, DELAYED = "queue", "delayed"
-"""The kinds of message store: a queue, or the internal queue of a delayed exchange."""
+"""The values of ``api.StoreKind``."""
 CALL_TIMEOUT_S: Final = 20.0
 """Timeout of a call to a peer, equal to the longest client timeout. A hung peer loses its link much earlier."""
 BROADCAST_TIMEOUT_S: Final = 4.0
@@ -56,13 +51,12 @@ BROADCAST_TIMEOUT_S: Final = 4.0
 
 It is short, so that the client is still waiting when a partial result is ready.
 """
-NEW_LEADER_TIMEOUT_S: Final = 3.0
-"""How long to wait for a new leader when the leader is lost during a call."""
-POLL_INTERVAL_S: Final = 0.02
 MAX_CALL_AGE_S: Final = 5.0
 """A call that can change state is rejected if it may have been in transit for longer."""
 
 Method = Callable[[Params], Awaitable[object]]
+"""Takes the parameters of a call, and returns its result, both as plain JSON."""
+Handler = Callable[..., Awaitable[Any]]
 
 calling_user: ContextVar[str] = ContextVar("calling_user", default="")
 """The broker user for whom the current task executes a control API call, or empty if the caller names none."""
@@ -117,9 +111,15 @@ class Calls:
             raise protocol.conflict(str(error)) from error
 
     async def call_node(
+        self, node: int, command: api.Command[api.Result], timeout_s: float = CALL_TIMEOUT_S
+    ) -> api.Result:
+        """Run ``command`` on ``node``, which may be this node. Raises the errors of ``forward``."""
+        return command.parse_result(await self.forward(node, command.method, command.to_params(), timeout_s))
+
+    async def forward(
         self, node: int, method: str, params: Params, timeout_s: float = CALL_TIMEOUT_S
     ) -> object:
-        """Call ``method`` on ``node``, which may be this node, and return the result.
+        """Call ``method`` on ``node``, and return the result as plain JSON.
 
         Raises:
             ControlError: The node's own error, ``timeout`` if the call had no effect, or ``outcome-unknown``.
@@ -137,7 +137,7 @@ class Calls:
             "params": params,
             "clock": self._lease.peer_clock(node),
         }
-        make_error = timed_out if method in IDEMPOTENT_METHODS else outcome_unknown
+        make_error = timed_out if api.is_retryable(method) else outcome_unknown
         try:
             if not self._send(node, message):
                 raise timed_out(f"{name} is unreachable")
@@ -150,14 +150,14 @@ class Calls:
         finally:
             del self._pending[call_id]
 
-    async def call_all(self, method: str, params: Params) -> tuple[dict[int, Any], list[str]]:
+    async def call_all(self, command: api.Command[api.Result]) -> tuple[dict[int, api.Result], list[str]]:
         """Call all reachable nodes. Return the results by node ID and the names of the peers that failed."""
         nodes = [self._local.me.id, *sorted(self._peers.links)]
         answers = await asyncio.gather(
-            *(self.call_node(node, method, params, BROADCAST_TIMEOUT_S) for node in nodes),
+            *(self.call_node(node, command, BROADCAST_TIMEOUT_S) for node in nodes),
             return_exceptions=True,
         )
-        results: dict[int, Any] = {}
+        results: dict[int, api.Result] = {}
         unresponsive = []
         for node, answer in zip(nodes, answers, strict=True):
             if isinstance(answer, ControlError) and node != self._local.me.id:
@@ -208,7 +208,7 @@ class Calls:
     def _check_age(self, message: dict[str, Any]) -> None:
         """Raise ControlError ``timeout`` for a delayed call: its caller may have reported a failure by now."""
         echoed_clock = message.get("clock")
-        if echoed_clock is None or message["method"] in IDEMPOTENT_METHODS:
+        if echoed_clock is None or api.is_retryable(message["method"]):
             return
         if (age := self._lease.age_of(echoed_clock)) > MAX_CALL_AGE_S:
             raise timed_out(
@@ -241,15 +241,22 @@ class Api:
     @property
     def methods(self) -> dict[str, Method]:
         """The ``do_*`` handlers, by method name."""
-        return {name.removeprefix("do_"): getattr(self, name) for name in dir(self) if name.startswith("do_")}
+        names = [name.removeprefix("do_") for name in dir(self) if name.startswith("do_")]
+        return {name: partial(self._run, api.COMMANDS[name], getattr(self, f"do_{name}")) for name in names}
+
+    async def _run(self, command_type: type[api.Command[Any]], handler: Handler, params: Params) -> object:
+        return await self._dispatch(command_type.from_params(params), params, handler)
+
+    async def _dispatch(self, command: api.Command[Any], params: Params, handler: Handler) -> object:
+        """Handle the validated ``command``, and return its result as plain JSON."""
+        return command.encode_result(await handler(command))
 
     @property
     def _state(self) -> MetadataState:
         return self._metadata.state
 
-    def _vhost(self, params: Params, key: str = "vhost") -> VHost:
-        """Return the virtual host named in ``params``. Raise ControlError ``not-found`` if it is unknown."""
-        name = text(params, key, "/")
+    def _vhost(self, name: str) -> VHost:
+        """Return a virtual host. Raise ControlError ``not-found`` if it is unknown."""
         vhost = self._state.vhosts.get(name)
         if vhost is None:
             raise not_found(coded_text(TextCode.VHOST_NOT_FOUND, name=repr(name)))
@@ -289,6 +296,11 @@ class Committer:
         return value
 
 
+def report_time(report: api.Table) -> int:
+    """Return the time that identifies an audit report. Raises ControlError ``bad-params``."""
+    return validate(report.get("at"), api.Natural, "at")
+
+
 def check_exists(vhost: VHost, queue: str | None = None, exchange: str | None = None) -> None:
     """Raise ControlError ``not-found`` if the virtual host lacks the given queue or exchange.
 
@@ -305,9 +317,8 @@ def check_exists(vhost: VHost, queue: str | None = None, exchange: str | None = 
 # -- queues -------------------------------------------------------------------------------------------
 
 
-def queue_from_params(state: MetadataState, params: Params) -> QueueInfo:
-    """Return the queue named by ``vhost``, ``name`` and the optional ``kind``, or raise ``not-found``."""
-    return find_queue(state, text(params, "vhost", "/"), text(params, "name"), text(params, "kind", QUEUE))
+def queue_of(state: MetadataState, command: api.QueueCommand[Any]) -> QueueInfo:
+    return find_queue(state, command.vhost, command.name, command.kind)
 
 
 def find_queue(state: MetadataState, vhost: str, name: str, kind: str = QUEUE) -> QueueInfo:
@@ -323,73 +334,3 @@ def find_queue(state: MetadataState, vhost: str, name: str, kind: str = QUEUE) -
         code = TextCode.QUEUE_NOT_FOUND if kind == QUEUE else TextCode.DELAYED_EXCHANGE_NOT_FOUND
         raise not_found(coded_text(code, name=repr(name), vhost=repr(vhost)))
     return info
-
-
-class LeaderQueue(NamedTuple):
-    """A queue, or the internal queue of a delayed exchange, that this node leads."""
-
-    info: QueueInfo
-    replica: QueueReplica
-    leader: QueueLeader
-
-
-class LeaderRouter:
-    """Routes a call about a queue to the node that leads the queue."""
-
-    def __init__(
-        self, metadata: Metadata, scheduler: Scheduler, peers: Peers, calls: Calls, queues: Queues
-    ) -> None:
-        self._metadata = metadata
-        self._scheduler = scheduler
-        self._peers = peers
-        self._calls = calls
-        self._queues = queues
-
-    async def route(
-        self, method: str, params: Params, answer: Callable[[LeaderQueue], Awaitable[object]]
-    ) -> object:
-        """Call ``answer`` if this node is the leader, and otherwise forward the call to the leader."""
-        deadline = 0.0
-        while True:
-            info = queue_from_params(self._metadata.state, params)
-            replica = self._queues.replicas.get(info.group)
-            if replica is not None and replica.leader is not None:
-                return await answer(LeaderQueue(info, replica, replica.leader))
-            leader = self._queues.leader_of(info.group)
-            if leader in self._peers.links:
-                try:
-                    return await self._calls.call_node(leader, method, params)
-                except ControlError:
-                    if leader in self._peers.links or method not in IDEMPOTENT_METHODS:
-                        raise
-                    deadline = deadline or self._scheduler.now() + NEW_LEADER_TIMEOUT_S
-            if self._scheduler.now() >= deadline:
-                raise no_quorum(coded_text(TextCode.NO_LEADER, name=repr(info.name)))
-            await asyncio.sleep(POLL_INTERVAL_S)
-
-
-class LeaderApi(Api):
-    """Base class for an ``Api`` that has ``at_leader`` methods."""
-
-    def __init__(self, metadata: Metadata, router: LeaderRouter) -> None:
-        super().__init__(metadata)
-        self._router = router
-
-
-LeaderHandler = Callable[[Any, Params, LeaderQueue], Awaitable[object]]
-
-
-def at_leader(answer: LeaderHandler, kind: str | None = None) -> Callable[[Any, Params], Awaitable[object]]:
-    """Decorate a ``LeaderApi`` method so that it runs on the node that leads the queue.
-
-    A read-only call is retried on the next leader if the leader is lost before it replies. If given, ``kind``
-    overrides the parameter of that name.
-    """
-
-    @wraps(answer)
-    async def call(api: LeaderApi, params: Params) -> object:
-        params = params if kind is None else {**params, "kind": kind}
-        method = answer.__name__.removeprefix("do_")
-        return await api._router.route(method, params, partial(answer, api, params))
-
-    return call

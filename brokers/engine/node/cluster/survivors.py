@@ -2,32 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable
+
+from brokers.engine.control.api import Survivor, Survivors
 
 
-class Survivor(NamedTuple):
-    """A surviving replica of a Raft group."""
-
-    group: int
-    node: int
-    last_term: int
-    last: int
-    term: int
-    voters: tuple[int, ...]
-    damaged: bool
-    complete_until: int
-    """The replica has all messages confirmed before this Unix time in milliseconds. 0 if unknown."""
-    required_index: int = 0
-    """The replica votes only for candidates whose log reaches this index."""
-
-
-def survivors_by_group(answers: Iterable[Mapping[str, Any]]) -> dict[int, list[Survivor]]:
+def survivors_by_group(answers: Iterable[Survivors]) -> dict[int, list[Survivor]]:
     """Group the nodes' responses to ``survivors`` by Raft group."""
     groups: dict[int, list[Survivor]] = {}
     for answer in answers:
-        for row in answer["survivors"]:
-            survivor = Survivor(*row)
+        for survivor in answer["survivors"]:
             groups.setdefault(survivor.group, []).append(survivor)
     return groups
 

@@ -16,12 +16,12 @@ import asyncio
 import logging
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Final
 
+from brokers.engine.control import api
 from brokers.engine.control.damage_rows import LostRecord, QueueDamage
-from brokers.engine.control.params import Params, number, numbers
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.engine.core.queue import entries
@@ -52,7 +52,7 @@ MAX_RESPONSE_BYTES = 1 << 20
 """A response ends after this many payload bytes. A larger entry takes several requests."""
 MAX_REPORTED_RECORDS = 100
 
-_ABSENT = "absent"
+_ABSENT: Final = "absent"
 """The answer of a replica that has never stored the entry."""
 _LOST_LOG_END = (
     "the end of the log was destroyed or rolled back, so any queue may lack confirmed messages; publish them again "
@@ -260,7 +260,7 @@ class Repairs(Api):
                 answers.damaged.add(node)
             copies = []
             for fault, answer in zip(batch, response["entries"], strict=False):
-                if answer == _ABSENT:
+                if isinstance(answer, str):
                     answers.absent.setdefault(fault.index, set()).add(node)
                 elif answer is not None:
                     copies += await self._complete_copy(node, fault, *answer)
@@ -272,44 +272,36 @@ class Repairs(Api):
             if start >= len(faults):
                 return remaining
 
-    async def _request(self, node: int, group: int, faults: list[Fault], skip: int = 0) -> dict[str, Any]:
+    async def _request(self, node: int, group: int, faults: list[Fault], skip: int = 0) -> api.EntryCopies:
         indexes, terms = [fault.index for fault in faults], [fault.term for fault in faults]
-        params = {"group": group, "indexes": indexes, "terms": terms, "skip": skip}
-        return cast("dict[str, Any]", await self._calls.call_node(node, "entry_copies", params))
+        return await self._calls.call_node(node, api.CopyEntries(group, indexes, terms, skip))
 
     async def _complete_copy(self, node: int, fault: Fault, kind: int, length: int, data: str) -> list[Entry]:
         """Fetch the rest of an entry that starts with ``data``. Return nothing if the node no longer has it."""
         payload = bytearray(b64decode(data))
         while len(payload) < length:
             (answer,) = (await self._request(node, fault.group, [fault], len(payload)))["entries"]
-            if not isinstance(answer, list):
+            if not isinstance(answer, tuple):
                 return []
             payload += b64decode(answer[2])
         return [Entry(fault.group, fault.index, fault.term, kind, bytes(payload))]
 
-    async def do_entry_copies(self, params: Params) -> object:
-        """Return intact copies of the entries with the given ``indexes`` and ``terms``, from byte ``skip`` on.
-
-        Each answer is ``[kind, length, base64 data]``, ``"absent"``, or null if the entry is damaged or released.
-        The answers may end early.
-        """
-        group, multi = number(params, "group", low=0), self._replication.multi
-        wanted = list(zip(numbers(params, "indexes"), numbers(params, "terms"), strict=True))
+    async def do_entry_copies(self, command: api.CopyEntries) -> api.EntryCopies:
+        group, multi = command.group, self._replication.multi
+        wanted = list(zip(command.indexes, command.terms, strict=True))
         if not multi.has(group):
             return {"entries": [None] * len(wanted), "is_damaged": False}
         status = multi.status(group)
         if wanted and wanted[0][0] > status.commit:
             self._requested[group] = wanted[0][0]
         absent_from = None if status.damaged else status.commit + 1
-        copies = await asyncio.to_thread(
-            self._read_copies, group, wanted, number(params, "skip", low=0), absent_from
-        )
+        copies = await asyncio.to_thread(self._read_copies, group, wanted, command.skip, absent_from)
         return {"entries": copies, "is_damaged": status.damaged}
 
     def _read_copies(
         self, group: int, wanted: Iterable[tuple[int, int]], skip: int, absent_from: int | None
-    ) -> list[object]:
-        answers: list[object] = []
+    ) -> list[api.EntryCopy]:
+        answers: list[api.EntryCopy] = []
         size = 0
         for index, term in wanted:
             try:
@@ -325,7 +317,7 @@ class Repairs(Api):
                 answers.append(None)
             else:
                 piece = entry.payload[skip : skip + MAX_RESPONSE_BYTES]
-                answers.append([entry.kind, len(entry.payload), b64encode(piece).decode()])
+                answers.append((entry.kind, len(entry.payload), b64encode(piece).decode()))
                 size += len(piece)
                 if size >= MAX_RESPONSE_BYTES:
                     break
@@ -415,9 +407,8 @@ class Repairs(Api):
         if previous is None or previous.description != loss.description:
             _log.error("%s is unavailable on this node: %s", name, loss.description)
 
-    async def do_damage_report(self, params: Params) -> object:
-        """Return the ``QueueDamage`` of each replica on this node that is fenced because of disk damage."""
-        return {"queues": [asdict(row) for row in self._queue_damage(self._losses)]}
+    async def do_damage_report(self, command: api.GetDamageReport) -> api.DamageReport:
+        return {"queues": list(self._queue_damage(self._losses))}
 
     def _queue_damage(self, losses: Mapping[int, _Loss]) -> Iterable[QueueDamage]:
         for group, loss in losses.items():

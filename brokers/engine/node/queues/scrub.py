@@ -15,7 +15,7 @@ from collections import Counter
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from brokers.engine.control.params import Params, number
+from brokers.engine.control import api
 from brokers.engine.control.protocol import ControlError, conflict, not_found, timed_out
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue.entries import encode_watermark
@@ -226,10 +226,10 @@ class Scrub(Api):
             for follower in self._replication.multi.status(replica.group).followers
             if follower.reachable and follower.node in self._peers.links
         ]
-        params = {"group": replica.group, "index": index, "format": HASH_VERSION}
+        command = api.HashStateAt(replica.group, index, HASH_VERSION)
         answers = await asyncio.gather(
-            self.do_state_at(params),
-            *(self._calls.call_node(node, "state_at", params) for node in followers),
+            self.do_state_at(command),
+            *(self._calls.call_node(node, command) for node in followers),
             return_exceptions=True,
         )
         hashes: dict[int, str | None] = {}
@@ -243,9 +243,9 @@ class Scrub(Api):
                 )
         return hashes
 
-    async def do_state_at(self, params: Params) -> object:
-        replica, index = self._replica(params), number(params, "index")
-        if params.get("format") != HASH_VERSION:
+    async def do_state_at(self, command: api.HashStateAt) -> str | None:
+        replica, index = self._replica(command.group), command.index
+        if command.format != HASH_VERSION:
             raise conflict("cannot compare replicas: this release uses a different state hash version")
         fault = self._queues.fences.local.get(replica.group)
         if fault is not None:  # A fenced replica applies no entries.
@@ -271,14 +271,13 @@ class Scrub(Api):
     async def _replace(self, info: QueueInfo, node: int) -> None:
         """Remove a follower from its group, reset its replica, and add it again."""
         group, multi = info.group, self._replication.multi
-        params = {"group": group}
-        await self._calls.call_node(node, "fence_replica", params)
+        await self._calls.call_node(node, api.FenceReplica(group))
         self._memberships.exclude_replica(group, node)
         try:
             async with asyncio.timeout(STEP_TIMEOUT_S):
                 while multi.is_leader(group):
                     if multi.status(group).has_removed(node):
-                        await self._calls.call_node(node, "renew_replica", params)
+                        await self._calls.call_node(node, api.RenewReplica(group))
                         return
                     await asyncio.sleep(POLL_INTERVAL_S)
         except TimeoutError:
@@ -289,26 +288,23 @@ class Scrub(Api):
         finally:
             self._memberships.readmit_replica(group)
 
-    async def do_fence_replica(self, params: Params) -> object:
-        replica = self._replica(params)
+    async def do_fence_replica(self, command: api.FenceReplica) -> None:
+        replica = self._replica(command.group)
         self._queues.fence(replica.group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
-        return {}
 
-    async def do_renew_replica(self, params: Params) -> object:
-        """Reset this node's diverged replica, which its Raft group has removed and will add again as a learner."""
-        group = self._replica(params).group
+    async def do_renew_replica(self, command: api.RenewReplica) -> None:
+        group = self._replica(command.group).group
         info = self._state.by_group.get(group)
         if info is None or self._local.me.id not in info.replicas:
-            return {}
+            return
         self._replica_store.drop_replica(group)
         # Yield to the event loop, so that the log drops the old replica first.
         await asyncio.sleep(0)
         if group not in self._queues.replicas:
             self._replica_store.create_replica_from_snapshot(info)
-        return {}
 
-    def _replica(self, params: Params) -> DurableReplica:
-        replica = self._queues.replicas.get(number(params, "group"))
+    def _replica(self, group: int) -> DurableReplica:
+        replica = self._queues.replicas.get(group)
         if not isinstance(replica, DurableReplica):
             raise not_found(
                 f"{self._local.me.name} has no such replica: it hosts no durable queue with the requested "

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from brokers.engine.control.params import Params, number, numbers
+from brokers.engine.control import api
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.rpc import Api
@@ -58,9 +58,8 @@ class SurplusReplicas(Api):
                         self._drop(group)
 
     async def _confirm_removed(self, leader: int, groups: list[int]) -> list[int]:
-        params = {"node": self._local.me.id, "groups": groups}
         try:
-            answer = await self._calls.call_node(leader, "confirm_removal", params)
+            return await self._calls.call_node(leader, api.ConfirmRemoval(self._local.me.id, groups))
         except ControlError as error:  # The leader is busy or unreachable.
             _log.debug(
                 "node %d did not confirm which replicas have moved off this node and can be dropped; "
@@ -69,14 +68,12 @@ class SurplusReplicas(Api):
                 error,
             )
             return []
-        return answer if isinstance(answer, list) else []
 
-    async def do_confirm_removal(self, params: Params) -> object:
-        """Return the ``groups`` that this node leads and that have committed the removal of ``node``."""
-        node, multi = number(params, "node"), self._replication.multi
+    async def do_confirm_removal(self, command: api.ConfirmRemoval) -> list[int]:
+        node, multi = command.node, self._replication.multi
         return [
             group
-            for group in numbers(params, "groups")[:MAX_GROUPS_PER_CALL]
+            for group in command.groups[:MAX_GROUPS_PER_CALL]
             if multi.is_leader(group) and multi.status(group).has_removed(node)
         ]
 

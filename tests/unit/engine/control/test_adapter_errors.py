@@ -14,6 +14,7 @@ import pytest
 from brokers.adapters.embedded import cluster as embedded
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.engine.config import LOOPBACK, ClusterConfig, NodeConfig
+from brokers.engine.control import api
 from brokers.engine.control.protocol import CONSOLE_TOKEN, FENCED, TIMEOUT, ControlError
 from brokers.supervisor import console_host
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -21,33 +22,35 @@ from tests.unit.engine.control.stub_server import SECRET, RunningServer
 
 
 @pytest.mark.parametrize(
-    ("method", "error"), [("browse", ClusterUnavailable), ("redrive", OutcomeUnknown)], ids=["read", "done"]
+    ("command", "error"),
+    [(api.Browse(name="q"), ClusterUnavailable), (api.Redrive("run", name="q"), OutcomeUnknown)],
+    ids=["read", "done"],
 )
 def test_timeout_of_a_forwarded_call_is_not_a_rejection(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, method: str, error: type[ClusterError]
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, command: api.Command[Any], error: type[ClusterError]
 ) -> None:
-    def call(*args: Any, **options: Any) -> None:
+    def send(*args: Any, **options: Any) -> None:
         raise ControlError(TIMEOUT, "node2 has not answered in time")
 
-    monkeypatch.setattr(embedded, "cached_client", lambda config: SimpleNamespace(call=call))
+    monkeypatch.setattr(embedded, "cached_client", lambda config: SimpleNamespace(send=send))
     cluster = embedded.EmbeddedCluster(tmp_path)
     monkeypatch.setattr(cluster, "_config", lambda: None)
     with pytest.raises(error, match="in time"):
-        cluster._call(method, {})
+        cluster._call(command)
 
 
 def test_fenced_call_is_a_rejection_that_is_not_retried(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def call(method: str, params: dict[str, Any], **options: Any) -> None:
-        raise ControlError(FENCED, f"token {params[CONSOLE_TOKEN]}")
+    def send(command: api.Command[Any], **options: Any) -> None:
+        raise ControlError(FENCED, f"token {command.to_params()[CONSOLE_TOKEN]}")
 
     console_host.ensure_token(tmp_path)
-    monkeypatch.setattr(embedded, "cached_client", lambda config: SimpleNamespace(call=call))
+    monkeypatch.setattr(embedded, "cached_client", lambda config: SimpleNamespace(send=send))
     cluster = embedded.EmbeddedCluster(tmp_path)
     monkeypatch.setattr(cluster, "_config", lambda: None)
     with pytest.raises(RequestRejected, match="token unclaimed") as error:
-        cluster._call("purge_queue", {})
+        cluster._call(api.PurgeQueue("q"))
     assert error.type is RequestRejected
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from brokers.engine import machine_keys
 from brokers.engine.control import auth, client, gate, server
+from brokers.engine.control.api import is_retryable
 from brokers.engine.control.client import ControlClient, Endpoint, watch
 from brokers.engine.control.protocol import ControlError, LineStream
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -367,7 +368,7 @@ def test_calls_from_many_threads() -> None:
 def test_client_requires_at_least_one_endpoint() -> None:
     with pytest.raises(ValueError, match="at least one endpoint"):
         ControlClient([], SECRET)
-    assert client.IDEMPOTENT_METHODS.isdisjoint({"transfer_leadership", "shutdown"})
+    assert not any(map(is_retryable, ("transfer_leadership", "shutdown", "unknown")))
 
 
 def test_removed_machine_loses_access_immediately(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from brokers.engine.control.api import ArchiveRead
 from brokers.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
 from brokers.engine.core.queue.salvage import build_tombstone
 from brokers.engine.management.archive import ArchiveApi
@@ -45,7 +46,7 @@ def test_queue_that_is_deleted_while_its_replica_catches_up_is_not_found() -> No
     )
 
     async def scenario() -> None:
-        reading = asyncio.create_task(api.do_archive_read({"group": 5, "first": 1, "last": 1}))
+        reading = asyncio.create_task(api.do_archive_read(ArchiveRead(group=5, first=1, last=1)))
         await asyncio.sleep(0)
         replicas.pop(5).state.applied = 1
         with pytest.raises(ControlError, match="has no replica"):

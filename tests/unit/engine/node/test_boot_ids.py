@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+from brokers.engine.control.api import CloseConnection
 from brokers.engine.core.metadata.events import NodeChanged
 from brokers.engine.management.clients import ClientsApi
 from tests.unit.engine.node.support import assemble
@@ -27,8 +28,10 @@ def test_node_fails_when_another_process_starts_with_its_id(tmp_path: Path) -> N
 
 
 def test_close_connection_is_forwarded_to_the_node_that_owns_the_connection() -> None:
-    async def ask(node: int, method: str, params: object) -> int:
-        return node
+    asked = []
+
+    async def ask(node: int, command: object) -> None:
+        asked.append(node)
 
     nodes = {node_id: SimpleNamespace(id=node_id, boot=node_id) for node_id in (1, 2)}
     api = assemble(
@@ -38,4 +41,5 @@ def test_close_connection_is_forwarded_to_the_node_that_owns_the_connection() ->
         peers=SimpleNamespace(links={2: None}),
         calls=SimpleNamespace(call_node=ask),
     )
-    assert asyncio.run(api.do_close_connection({"id": f"{2:016x}-7"})) == 2
+    asyncio.run(api.do_close_connection(CloseConnection(f"{2:016x}-7")))
+    assert asked == [2]

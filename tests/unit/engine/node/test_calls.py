@@ -10,8 +10,12 @@ from typing import Any
 
 import pytest
 
+from brokers.engine.control import api
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.metadata.state_machine import Metadata
+from brokers.engine.management import base
+from brokers.engine.management.history import HistoryApi
+from brokers.engine.management.redrive import RedriveApi
 from brokers.engine.node.cluster import rpc
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.node.test_queue_rows import node_with_queues
@@ -23,9 +27,9 @@ def test_call_fails_immediately_when_the_peer_is_down(
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
         with pytest.raises(ControlError, match="node2 is unreachable"):
-            await node.calls.call_node(2, "ping", {})
+            await node.calls.call_node(2, api.Ping())
         monkeypatch.setattr(node.peers, "send", lambda *frame: True)
-        pending_call = asyncio.create_task(node.calls.call_node(2, "ping", {}))
+        pending_call = asyncio.create_task(node.calls.call_node(2, api.Ping()))
         await asyncio.sleep(0)
         node.peers.handler.on_peer_down(2)
         with pytest.raises(ControlError, match="node2 was lost before it answered"):
@@ -58,7 +62,7 @@ def test_reply_to_a_call_from_before_a_restart_is_ignored() -> None:
         sent: list[dict[str, Any]] = []
         for boot in (1, 2):
             node_calls = make_calls(boot, sent)
-            pending_call = asyncio.create_task(node_calls.call_node(2, "state_at", {"group": boot}))
+            pending_call = asyncio.create_task(node_calls.forward(2, "state_at", {"group": boot}))
             await asyncio.sleep(0)
         for call in sent:
             node_calls.receive(2, {"reply": call["call"], "result": call["params"]["group"]})
@@ -86,13 +90,13 @@ def test_a_call_that_was_delayed_in_transit_is_rejected_without_effect() -> None
 
 def test_ask_all_reports_the_nodes_that_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
-        node_calls = make_calls(1, [])
+        node_calls, pong = make_calls(1, []), {"node": "node1", "version": "1"}
 
-        async def ping(params: object) -> str:
-            return "here"
+        async def ping(params: object) -> object:
+            return pong
 
         node_calls.methods["ping"] = ping
-        assert await node_calls.call_all("ping", {}) == ({1: "here"}, ["node2"])
+        assert await node_calls.call_all(api.Ping()) == ({1: pong}, ["node2"])
 
     monkeypatch.setattr(rpc, "BROADCAST_TIMEOUT_S", 0.01)
     asyncio.run(run())
@@ -102,24 +106,22 @@ def test_ask_all_reports_the_nodes_that_timed_out(monkeypatch: pytest.MonkeyPatc
 def test_only_read_only_calls_are_retried_on_the_next_leader(
     monkeypatch: pytest.MonkeyPatch, method: str, is_retried: bool
 ) -> None:
-    async def answer(api: object, params: object, queue: object) -> object:
-        raise AssertionError("this node is not the leader")
-
     async def run() -> None:
         sent: list[dict[str, Any]] = []
         node_calls = make_calls(1, sent)
         peers: Any = node_calls._peers
+        params = {"name": "orders", "position": 0, "run": "r", "from_a_newer_release": 1}
         leaders = {7: 2}
         queues = SimpleNamespace(replicas={}, leader_of=leaders.get)
-        router = assemble(
-            rpc.LeaderRouter,
+        handlers = assemble(
+            HistoryApi if method == "body" else RedriveApi,
             metadata=Metadata(),
             scheduler=SimpleNamespace(now=lambda: 0.0),
             peers=peers,
             calls=node_calls,
             queues=queues,
         )
-        pending_call = asyncio.ensure_future(rpc.at_leader(answer)(rpc.LeaderApi(Metadata(), router), {}))
+        pending_call = asyncio.ensure_future(handlers.methods[method](params))
         await asyncio.sleep(0)
         peers.links = {3: None}
         node_calls.peer_down(2)
@@ -129,12 +131,10 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
         if is_retried:
             node_calls.receive(3, {"reply": sent[1]["call"], "result": "the rest"})
             assert await pending_call == "the rest"
+            assert sent[1]["params"] == params
         else:
             with pytest.raises(ControlError, match=r"node2 was lost before it answered \[outcome-unknown\]"):
                 await pending_call
 
-    answer.__name__ = f"do_{method}"
-    monkeypatch.setattr(
-        rpc, "queue_from_params", lambda state, params: SimpleNamespace(group=7, name="orders")
-    )
+    monkeypatch.setattr(base, "queue_of", lambda state, params: SimpleNamespace(group=7, name="orders"))
     asyncio.run(run())

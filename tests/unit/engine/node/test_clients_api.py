@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from brokers.engine.control import protocol
+from brokers.engine.control.api import ClientsHere
 from brokers.engine.control.protocol import ControlError
-from brokers.engine.management.clients import _active
 
 
 @pytest.mark.parametrize("entries", [None, 1, False, [1], [[1, 2]], [[[], 1, 2]], "abc"])
 def test_malformed_active_consumer_list_is_rejected(entries: object) -> None:
     with pytest.raises(ControlError) as caught:
-        _active(entries)
+        ClientsHere.from_params({"active": entries})
     assert caught.value.code == protocol.BAD_PARAMS
-    assert _active([[7, 1, 2]]) == {7: (1, 2)}
+    assert ClientsHere.from_params({"active": [[7, 1, 2]]}).active == [(7, 1, 2)]

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control.client import READ_ONLY_METHODS, ControlClient
+from brokers.engine.control import api
+from brokers.engine.control.client import ControlClient, Endpoint
 from brokers.engine.control.protocol import FENCED, OUTCOME_UNKNOWN, ControlError
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
@@ -33,7 +34,9 @@ def test_a_consumer_in_the_default_virtual_host_does_not_block_a_takeover(
         )
         config.nearest_nodes = config.local_nodes
         monkeypatch.setattr(console_host, "ClusterConfig", SimpleNamespace(load=lambda home: config))
-        monkeypatch.setattr(ControlClient, "from_config", lambda config: SimpleNamespace(call=call))
+        control = ControlClient([Endpoint("node1", "", 0)], b"")
+        monkeypatch.setattr(control, "call", call)
+        monkeypatch.setattr(ControlClient, "from_config", lambda config: control)
         monkeypatch.setattr(console_host, "WORKER_GONE_TIMEOUT_S", -1)
         client = await broker.connect()
         await client.call(m.QueueDeclare("tasks", durable=True), m.BasicConsume("tasks"))
@@ -41,7 +44,7 @@ def test_a_consumer_in_the_default_virtual_host_does_not_block_a_takeover(
         await broker.call("set_console_host", host="10.0.0.1")
         await asyncio.to_thread(console_host.claim, tmp_path, "tasks")
         assert (await broker.call("console_host"))["host"] == "10.0.0.2"
-        purge = console_host.with_token(tmp_path, "purge_queue", {"name": "tasks"})
+        purge = console_host.with_token(tmp_path, api.PurgeQueue("tasks")).to_params()
         await broker.call("purge_queue", **purge)
         await asyncio.to_thread(console_host.claim, tmp_path, "tasks")
         with pytest.raises(ControlError, match="this console was replaced"):
@@ -54,13 +57,15 @@ def test_every_change_of_a_replaced_console_is_refused(run: Run, tmp_path: Path)
     async def scenario(broker: Broker) -> None:
         console_host.ensure_token(tmp_path)
         await broker.call("set_console_host", host="10.0.0.2", token="new")
-        assert broker.node.calls.methods.keys() >= READ_ONLY_METHODS
-        assert READ_ONLY_METHODS.isdisjoint({"start_disk_scan", "salvage_plan"})
-        for method in broker.node.calls.methods.keys() - READ_ONLY_METHODS:
+        token = console_host.with_token(tmp_path, api.StartDiskScan()).console_token
+        assert broker.node.calls.methods.keys() == api.COMMANDS.keys()
+        for method in (name for name, command in api.COMMANDS.items() if command.effect != "read"):
             with pytest.raises(ControlError, match=r"replaced by the one on 10\.0\.0\.2") as error:
-                await broker.call(method, **console_host.with_token(tmp_path, method, {}))
+                await broker.call(method, console_token=token)
             assert error.value.code == FENCED
-        assert await broker.call("list_users", **console_host.with_token(tmp_path, "list_users", {}))
+        assert await broker.call(
+            "list_users", **console_host.with_token(tmp_path, api.ListUsers()).to_params()
+        )
 
     run(scenario)
 
@@ -88,9 +93,9 @@ def test_a_partitioned_node_checks_the_token_after_it_has_caught_up(
 
 def test_a_takeover_interrupts_a_waiting_call(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
-        broker.node.calls.methods["wait"] = lambda params: asyncio.Event().wait()
+        broker.node.calls.methods["rebalance"] = lambda params: asyncio.Event().wait()
         await broker.call("set_console_host", host="10.0.0.1", token="old")
-        waiting = asyncio.create_task(broker.call("wait", console_token="old"))
+        waiting = asyncio.create_task(broker.call("rebalance", console_token="old"))
         await asyncio.sleep(0)
         await broker.call("set_console_host", host="10.0.0.2", token="new")
         await until(waiting.done)

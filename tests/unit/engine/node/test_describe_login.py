@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
+from brokers.engine.control.api import DescribeLogin
 from brokers.engine.control.protocol import UNAVAILABLE, ControlError
 from brokers.engine.management.authentication import AuthenticationApi
+from tests.unit.engine.node.support import assemble
 
 
 def describe_unknown_user(*, has_majority: bool) -> object:
@@ -18,8 +20,8 @@ def describe_unknown_user(*, has_majority: bool) -> object:
     metadata: Any = SimpleNamespace(state=SimpleNamespace(users={}))
     local: Any = SimpleNamespace(ready=ready, me=SimpleNamespace(name="node1"))
     lease: Any = SimpleNamespace(is_valid=lambda: has_majority)
-    api = AuthenticationApi(metadata, local, cast(Any, None), lease)
-    return asyncio.run(api.do_describe_login({"user": "ada"}))
+    api = assemble(AuthenticationApi, metadata=metadata, local=local, lease=lease)
+    return asyncio.run(api.do_describe_login(DescribeLogin("ada")))
 
 
 def test_node_without_a_majority_does_not_report_a_user_as_deleted() -> None:

@@ -15,6 +15,7 @@ import pytest
 from brokers.engine import machine_keys
 from brokers.engine.cluster_format import NEWEST_FORMAT
 from brokers.engine.config import ClusterConfig, NodeConfig
+from brokers.engine.control.api import Invite, Join, Survivor
 from brokers.engine.control.protocol import CONFLICT, ControlError, timed_out
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.commands import Command
@@ -22,7 +23,6 @@ from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.types import Membership
 from brokers.engine.node.cluster.machines import INVITATION_TTL_S, Machines
-from brokers.engine.node.cluster.survivors import Survivor
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.node.support import assemble
 
@@ -123,7 +123,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
         NodeConfig.from_amqp_port(5672, n, f"node{n}", f"10.0.0.{n}", f"key{n}") for n in (1, 2, 3)
     )
 
-    async def ask(node: int, method: str, params: object) -> None:
+    async def ask(node: int, command: object) -> None:
         if node == lost.id:
             raise timed_out("its link ends while it is asked")
 
@@ -147,7 +147,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
         metadata=Metadata(),
     )
     vars(machines)["_check_port"] = reach
-    asyncio.run(machines.do_invite({}))
+    asyncio.run(machines.do_invite(Invite()))
     [name] = machines._invitations
     newcomer = asdict(replace(lost, certificate=machine_keys.certificate(tmp_path)))
 
@@ -160,7 +160,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
             **overrides,
         }
         with pytest.raises(ControlError) as caught:
-            asyncio.run(machines.do_join(params))
+            asyncio.run(machines.do_join(Join.from_params(params)))
         return caught.value.text
 
     assert join_error() == "nothing was against it"
@@ -199,7 +199,7 @@ def test_node_is_not_removed_while_a_queue_needs_its_vote(
     metadata.apply(commands.declare_queue(queue, 1, [1, 2, 3], 1))
     [group] = metadata.state.by_group
 
-    async def call_all(method: str, params: object) -> tuple[object, list[str]]:
+    async def call_all(command: object) -> tuple[object, list[str]]:
         survivors = [
             Survivor(group, node, 1, len(known), 1, known, False, 0) for node, known in voters.items()
         ]

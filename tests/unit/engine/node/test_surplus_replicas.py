@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from brokers.engine.control.params import Params
+from brokers.engine.control.api import ConfirmRemoval
 from brokers.engine.core.raft.types import Membership, Role, Status
 from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
 from tests.unit.engine.node.support import assemble
@@ -29,8 +29,8 @@ class Replica:
         )
 
 
-async def fail_on_call(node: int, method: str, params: Params) -> object:
-    pytest.fail(f"unexpected call of {method} on node {node}")
+async def fail_on_call(node: int, command: ConfirmRemoval) -> object:
+    pytest.fail(f"unexpected call of {command} on node {node}")
 
 
 def surplus_with(
@@ -81,9 +81,9 @@ def test_moved_replica_is_deleted_once_it_is_no_longer_a_member(
 ) -> None:
     leader_node = surplus_with(LEADER, {5: Replica(LEADER, LEADER, leader_members, changing)}, wanted)
 
-    async def ask(node: int, method: str, params: Params) -> object:
+    async def ask(node: int, command: ConfirmRemoval) -> object:
         assert node == LEADER
-        return await leader_node.methods[method](params)
+        return await leader_node.methods[command.method](command.to_params())
 
     groups = {
         0: Replica(DEPARTED, LEADER, (LEADER, DEPARTED)),

@@ -1,0 +1,68 @@
+"""The declarations of the control commands, and what is derived from them."""
+
+from __future__ import annotations
+
+from typing import Any, get_type_hints
+
+import pytest
+
+from brokers.engine import node_process
+from brokers.engine.control import api
+from brokers.engine.control.listing import Listing, Query
+from brokers.engine.control.protocol import BAD_PARAMS, INTERNAL, ControlError
+from brokers.engine.control.rows import DrainStatus
+from brokers.engine.management.base import ManagementApi
+from brokers.engine.node.cluster.rpc import Api
+
+HANDLERS = {
+    name.removeprefix("do_"): (group, getattr(group, name))
+    for group in vars(node_process).values()
+    if isinstance(group, type) and issubclass(group, Api)
+    for name in dir(group)
+    if name.startswith("do_")
+}
+
+
+def test_every_command_has_a_handler_with_the_declared_types() -> None:
+    assert HANDLERS.keys() == api.COMMANDS.keys()
+    for method, (group, handler) in HANDLERS.items():
+        command, hints = api.COMMANDS[method], get_type_hints(handler)
+        assert (hints["command"], hints["return"]) == (command, command.result_type), method
+        assert ("queue" in hints) == (command.runs_on == "queue leader"), method
+        if "queue" in hints or command.needs_current_metadata:
+            assert issubclass(group, ManagementApi), method
+
+
+@pytest.mark.parametrize(
+    ("params", "text"),
+    [
+        ({"password": "secret"}, "missing required field `name`"),
+        ({"name": 7, "password": "secret"}, "invalid value 7 for 'name'"),
+        ({"name": "ada", "tags": ["a", 1]}, r"invalid value \['a', 1\] for 'tags'"),
+        ({"name": "ada", "tags": ["\ud800"]}, "'tags' must be a valid Unicode string"),
+        ({"name": "ada", "actor": {"user": "\ud800"}}, "'user' must be a valid Unicode string"),
+    ],
+)
+def test_invalid_parameter_is_named_without_revealing_the_others(params: dict[str, Any], text: str) -> None:
+    with pytest.raises(ControlError, match=text) as caught:
+        api.SetUser.from_params(params)
+    assert caught.value.code == BAD_PARAMS
+    assert "secret" not in caught.value.text
+
+
+def test_parameters_keep_their_wire_names_and_unknown_ones_are_ignored() -> None:
+    params = {"name": "not utf-8: \udcff", "from": 3}
+    assert api.Browse.from_params({**params, "newer": 1}).to_params() == params
+    listing = api.ListConnections(Query(user="ada"))
+    assert listing.to_params()["user"] == "ada"
+    assert api.ListConnections.from_params(listing.to_params()) == listing
+
+
+def test_results_are_validated_and_unknown_fields_are_ignored() -> None:
+    command, status = api.GetDrainStatus("node1"), DrainStatus("node1", True, 1, 0, 0, 2)
+    data: Any = command.encode_result(status)
+    assert command.parse_result({**data, "newer": 1}) == status
+    assert api.ListChannels().parse_result({"rows": [], "silent": ["node2"]}) == Listing([], 0, ["node2"])
+    with pytest.raises(ControlError, match="'drain_status' is malformed") as caught:
+        command.parse_result({**data, "leaders": "many"})
+    assert caught.value.code == INTERNAL
