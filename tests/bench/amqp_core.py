@@ -12,11 +12,10 @@ from collections.abc import Callable, Sequence
 from time import perf_counter
 
 from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.port import Delivery, Outcome
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
 from tests.unit.engine.amqp.recording import Client, open_client, publish, route
 
 ROUNDS = 7
@@ -29,17 +28,17 @@ class Sink:
     name = "q"
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         """Drop the message."""
 
-    def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
         """Ignore the settlement."""
 
     def commit_settlements(self, done: Callable[[bool], None]) -> None:
         done(True)
 
-    def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
         """Ignore the limit."""
 
 

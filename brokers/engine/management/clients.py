@@ -21,6 +21,7 @@ from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.client import ClientConnection
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.core.queue.consumers import ConsumerKey
 from brokers.engine.node.cluster.rpc import Api, Calls
@@ -326,7 +327,7 @@ def _state(connection: Connection) -> rows.ConnectionState:
     return "flow" if connection.is_blocked or connection.is_throttled else "running"
 
 
-def connection_name(connection: Connection) -> str:
+def connection_name(connection: ClientConnection) -> str:
     return _text(connection.client_properties.get("connection_name"))
 
 

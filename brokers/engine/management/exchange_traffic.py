@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import add
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from brokers.engine.node.cluster.rpc import Api, Calls
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
-    from brokers.engine.core.amqp.connection import Connection
+    from brokers.engine.core.client import ClientConnection
     from brokers.engine.core.metadata.state_machine import Metadata
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
@@ -68,7 +68,7 @@ class TrafficApi(Api):
         super().__init__(metadata)
         self._local = local
         self._calls = calls
-        self._connection_ids = broker.connections
+        self._connection_ids: Mapping[Any, str] = broker.connections
         self._traffic = broker.traffic
 
     async def sample(self) -> None:
@@ -116,7 +116,7 @@ class TrafficApi(Api):
         return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": self._traffic.is_incomplete}
 
     def _publisher_row(
-        self, publisher: Connection | ClosedConnections, exchange: str, flows: Sequence[Flow]
+        self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[Flow]
     ) -> Row:
         if isinstance(publisher, ClosedConnections):
             connection_id, peer, name = "", publisher.host, ""

@@ -21,16 +21,16 @@ from brokers.engine.core.amqp.errors import AmqpError, exclusive_use, unexpected
 from brokers.engine.core.amqp.frames import content_frames, method_frame
 from brokers.engine.core.amqp.handlers import handle
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.prefetch import SharedPrefetch
 from brokers.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.engine.core.amqp.transaction import HeldPublish, Transaction
 from brokers.engine.core.amqp.unacked import AckTimeoutMonitor, PositionGroups, Unacked
+from brokers.engine.core.client import Outcome
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.core.amqp.port import Delivery, Queue, Target
+    from brokers.engine.core.client import Delivery, Queue, Target
 
 _RETURN = m.encode(m.BasicReturn())[:-2]
 """The ``basic.return`` payload up to the exchange and routing key. The reply code is always 312 NO_ROUTE."""
@@ -116,6 +116,10 @@ class Channel:
     def sequenced(self) -> int:
         """The number of messages published in confirm mode."""
         return self.confirms.published if self.confirms is not None else 0
+
+    @property
+    def shared_prefetch_limit(self) -> int:
+        return self.shared_prefetch.limit
 
     def queues_in_use(self) -> Iterator[str]:
         """Return the queues that the channel consumes from or holds messages of now, with repetitions."""

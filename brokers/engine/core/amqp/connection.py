@@ -7,7 +7,6 @@ of ``take_output``. It closes the socket once ``is_closed`` is true and all outp
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 from zlib import crc32
@@ -24,11 +23,13 @@ from brokers.engine.core.amqp.frames import HEARTBEAT, frame_not_expected, metho
 from brokers.engine.core.amqp.limits import TIME_SLICE_S
 from brokers.engine.core.amqp.routes import RouteCache
 from brokers.engine.core.amqp.scanner import scan
+from brokers.engine.core.client import Counts
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.core.amqp.port import Broker, Delivery
+    from brokers.engine.core.amqp.port import Broker
     from brokers.engine.core.amqp.table import Table
+    from brokers.engine.core.client import Delivery
     from brokers.engine.core.metadata.oauth_scopes import Token
 
 _MAX_CHUNKS = 64
@@ -81,38 +82,12 @@ class ReadBuffer:
         self._chunks, self._size, self._needed = [], 0, 1
 
 
-__all__ = ["Connection", "ConnectionSettings", "ConnectionState", "Counts"]
+__all__ = ["Connection", "ConnectionSettings", "ConnectionState"]
 
 _NO_LIMIT = 2**32
 _ACK = b"\x00\x3c\x00\x50"
 """The class and method IDs of ``basic.ack``."""
 _HEADER, _RUNNING, _CLOSED = ConnectionState.HEADER, ConnectionState.RUNNING, ConnectionState.CLOSED
-
-
-@dataclass(slots=True)
-class Counts:
-    """Cumulative counters for one connection. The driver updates the byte counts ``received`` and ``sent``."""
-
-    publish: int = 0
-    deliver: int = 0
-    ack: int = 0
-    received: int = 0
-    sent: int = 0
-    confirm: int = 0
-    returned: int = 0
-    """Unroutable mandatory messages. ``unroutable`` counts the others, which were dropped."""
-    unroutable: int = 0
-    auto: int = 0
-    """Deliveries to consumers in automatic acknowledgment mode."""
-    get: int = 0
-    """Messages fetched with ``basic.get``, of which ``get_auto`` used no-ack. ``get_empty`` counts empty replies.
-    """
-    get_auto: int = 0
-    get_empty: int = 0
-    channels: int = 0
-    """Channels opened."""
-    sequenced: int = 0
-    """Messages published in confirm mode on channels that have since closed."""
 
 
 class Connection:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp.constants import FRAME_BODY, FRAME_HEADER, FRAME_METHOD, FRAME_OVERHEAD
 from brokers.engine.core.amqp.frames import END, FRAME, content_frames
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.channel import Channel
-    from brokers.engine.core.amqp.port import Delivery, Queue
     from brokers.engine.core.amqp.table import Table
+    from brokers.engine.core.client import Delivery, Queue
 
 _DELIVER = b"\x00\x3c\x00\x3c"
 _TAG = struct.Struct(">QB")
@@ -71,7 +71,7 @@ class Consumer:
         return f"Consumer({self.tag!r}, channel={self.channel.number})"
 
     def deliver(self, batch: Sequence[Delivery]) -> None:
-        """Send messages to the client, in order. Called by the broker; see ``port.Delivery``."""
+        """Send messages to the client, in order. Called by the broker; see ``client.Delivery``."""
         if self.is_gated:
             self.channel.connection.call_isolated(self.channel.deliver_gated, self, batch)
         else:
@@ -132,6 +132,12 @@ class Consumer:
         tag = self.tag.encode()
         method = _DELIVER + bytes((len(tag),)) + tag
         return FRAME.pack(FRAME_METHOD, self.channel.number, len(method) + _TAG.size + route_size) + method
+
+    def on_queue_closed(self) -> None:
+        self.channel.cancelled_by_broker(self)
+
+    def on_revoked(self) -> None:
+        self.channel.revoke_consumer(self)
 
     def return_unsent(self, positions: Sequence[int]) -> None:
         """Return deliveries that never reached the client to the queue."""

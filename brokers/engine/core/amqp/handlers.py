@@ -16,12 +16,12 @@ from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.confirms import Confirms
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.channel import Channel
-    from brokers.engine.core.amqp.port import Delivery
     from brokers.engine.core.amqp.transaction import Transaction
+    from brokers.engine.core.client import Delivery
 
 
 def handle(channel: Channel, method: m.Method) -> None:

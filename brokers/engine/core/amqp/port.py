@@ -2,13 +2,12 @@
 
 ``Connection``, ``Channel`` and ``Consumer`` implement the protocol. A ``Broker`` (in ``engine.node``) routes,
 stores and dispatches messages. The protocol layer calls the broker through these interfaces, and the broker
-calls back as documented below. Nothing here performs I/O.
+calls back through those of ``core.client``. Nothing here performs I/O.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import IntEnum
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -18,27 +17,11 @@ if TYPE_CHECKING:
     from brokers.engine.core.amqp.errors import AmqpError
     from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
     from brokers.engine.core.amqp.methods import BasicConsume, BasicGet, Method
+    from brokers.engine.core.client import Target
 
 DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
 """The pseudo-queue of direct reply-to: https://www.rabbitmq.com/docs/direct-reply-to."""
 
-
-class Outcome(IntEnum):
-    """The outcome of a delivery."""
-
-    ACK = 0
-    REQUEUE = 1
-    REJECT = 2
-    UNSENT = 3
-    """The message never reached the client and is requeued unchanged."""
-
-
-Delivery = tuple[int, bool, bytes, bytes, bytes]
-"""One message for a consumer: (queue position, redelivered, route, header, body).
-
-``route`` holds the encoded exchange and routing key, as in ``basic.publish`` and ``basic.deliver``.
-``header`` is the payload of the content header frame. ``body`` is the whole body, not yet split into frames.
-"""
 
 Reply = "Method | AmqpError | None"
 ReplyCallback = Callable[["Method | AmqpError | None"], None]
@@ -47,47 +30,6 @@ ReplyCallback = Callable[["Method | AmqpError | None"], None]
 
 It is called exactly once, either before or after the call returns.
 """
-
-
-class Queue(Protocol):
-    """A channel's view of a queue, which receives its consumers' acknowledgments."""
-
-    name: str
-
-    def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
-        """Settle deliveries, after a client's acknowledgment or after sending them in no-ack mode.
-
-        This is on the hot path, so it must only enqueue the work.
-        """
-
-    def commit_settlements(self, done: Callable[[bool], None]) -> None:
-        """Call ``done(True)`` once all earlier settlements are committed, or the queue is deleted.
-
-        Call ``done(False)`` if the queue has crashed, so that their outcome is unknown.
-        """
-
-    def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
-        """Apply a change of ``consumer.prefetch`` or ``consumer.granted_credit``.
-
-        Unless the consumer is gone, the broker calls the callback once all earlier deliveries, and all that
-        the new credit allows now, have arrived. It also calls it if the queue has no leader.
-        """
-
-
-class Target(Protocol):
-    """The current destinations of an (exchange, routing key) pair."""
-
-    def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
-    ) -> None:
-        """Publish one message. ``tag`` is the publish sequence number, or 0 outside confirm mode.
-
-        For a nonzero ``tag``, the broker later calls ``channel.on_acked`` or ``channel.on_nacked`` exactly
-        once. An unroutable ``mandatory`` message is first passed to ``channel.returned``.
-
-        Raises:
-            AmqpError: 406 if routing by the message's headers exceeds the work limit.
-        """
 
 
 class ClientObserver(Protocol):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.core.amqp.port import Delivery
+    from brokers.engine.core.client import Delivery
 
 
 class SharedPrefetch:

@@ -8,7 +8,7 @@ from brokers.engine.core.amqp.errors import syntax_error
 from brokers.engine.core.amqp.table import short_string
 
 if TYPE_CHECKING:
-    from brokers.engine.core.amqp.port import Target
+    from brokers.engine.core.client import Target
 
 PUBLISH_IDS = (60, 40)
 """Class and method of ``basic.publish``."""

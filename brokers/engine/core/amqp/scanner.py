@@ -15,8 +15,8 @@ from brokers.engine.core.amqp.assembly import accept_header
 from brokers.engine.core.amqp.constants import FRAME_BODY, FRAME_END, FRAME_HEADER
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.frames import FRAME, frame_too_large, invalid_frame_end
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.routes import PUBLISH_IDS, check_route
+from brokers.engine.core.client import Outcome
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.channel import Channel

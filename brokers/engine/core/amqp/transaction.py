@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from brokers.engine.core.amqp.errors import unknown_delivery_tag
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import Outcome, Target
 from brokers.engine.core.amqp.unacked import PositionGroups, Unacked
+from brokers.engine.core.client import Outcome, Target
 
 
 class HeldPublish(NamedTuple):

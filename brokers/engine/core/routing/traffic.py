@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST, DEFAULT_EXCHANGE, QueueInfo
 
 if TYPE_CHECKING:
-    from brokers.engine.core.amqp.connection import Connection
+    from brokers.engine.core.client import ClientConnection
     from brokers.engine.core.metadata.state import MetadataState
     from brokers.engine.core.metadata.vhost import VHost
 
@@ -122,10 +122,10 @@ class PublishTraffic:
         self.unroutable_exchanges: list[tuple[str, str]] = []
         """The virtual hosts and names of the exchanges with the highest rates of unroutable messages."""
         self._exchanges: dict[tuple[str, str], ExchangeCounters] = {}
-        self._publishers: dict[Connection | ClosedConnections, _Flows] = {}
+        self._publishers: dict[ClientConnection | ClosedConnections, _Flows] = {}
         self._weight = 0
         self._overflow_age_s = FLOW_IDLE_TIMEOUT_S
-        self._untracked: set[Connection] = set()
+        self._untracked: set[ClientConnection] = set()
         """The connections whose cached routes may count in flows that were not recorded."""
 
     @property
@@ -152,12 +152,17 @@ class PublishTraffic:
         """Return the virtual hosts and names of the exchanges that may have counters."""
         return list(self._exchanges)
 
-    def flow(self, connection: Connection, vhost: VHost, exchange: str, queues: Sequence[QueueInfo]) -> Flow:
+    def flow(
+        self, connection: ClientConnection, vhost: VHost, exchange: str, queues: Sequence[QueueInfo]
+    ) -> Flow:
         """Return the flow that counts the connection's messages from ``exchange`` to ``queues``."""
         return self._flow(connection, self.counters(vhost, exchange), tuple(map(_group_of, queues)))
 
     def _flow(
-        self, publisher: Connection | ClosedConnections, exchange: ExchangeCounters, queues: tuple[int, ...]
+        self,
+        publisher: ClientConnection | ClosedConnections,
+        exchange: ExchangeCounters,
+        queues: tuple[int, ...],
     ) -> Flow:
         flows = self._publishers.get(publisher) or _Flows()
         flow = flows.get((exchange, queues))
@@ -175,15 +180,15 @@ class PublishTraffic:
             self._weight += weight
         return flow
 
-    def publishers(self) -> list[Connection | ClosedConnections]:
+    def publishers(self) -> list[ClientConnection | ClosedConnections]:
         return list(self._publishers)
 
-    def flows_of(self, publisher: Connection | ClosedConnections) -> list[Flow]:
+    def flows_of(self, publisher: ClientConnection | ClosedConnections) -> list[Flow]:
         """Return the flows of a publisher that have carried a message."""
         flows = self._publishers.get(publisher)
         return [flow for flow in flows.values() if flow.published] if flows else []
 
-    def on_connection_closed(self, connection: Connection) -> None:
+    def on_connection_closed(self, connection: ClientConnection) -> None:
         """Add the flows of a connection to those of the user's other closed connections from the same host."""
         self._untracked.discard(connection)
         flows = self._publishers.pop(connection, None)
@@ -227,7 +232,11 @@ class PublishTraffic:
             yield
 
     def _sample_flows(
-        self, state: MetadataState, publisher: Connection | ClosedConnections, flows: _Flows, seconds: float
+        self,
+        state: MetadataState,
+        publisher: ClientConnection | ClosedConnections,
+        flows: _Flows,
+        seconds: float,
     ) -> None:
         weight_before = flows.weight
         for key, flow in list(flows.items()):
@@ -246,7 +255,7 @@ class PublishTraffic:
             publisher.routes.clear()  # A cached target would keep counting in its discarded flow.
 
     def _is_obsolete(
-        self, state: MetadataState, publisher: Connection | ClosedConnections, flow: Flow
+        self, state: MetadataState, publisher: ClientConnection | ClosedConnections, flow: Flow
     ) -> bool:
         """Return whether the flow's exchange or its only queue, such as an RPC reply queue, was deleted."""
         if len(flow.queues) == 1 and flow.queues[0] not in state.by_group:

@@ -10,12 +10,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar
 
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Delivery, Outcome
 from brokers.engine.core.amqp.properties import EXPIRATION
+from brokers.engine.core.client import ClientChannel, ClientConsumer, ConfirmSink, Delivery, Outcome
 from brokers.engine.core.messages.sampling import Sampler
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.consumers import WINDOW_BYTES
@@ -38,21 +36,6 @@ MAX_DELAYED_ACKS = 128
 _ACK = Outcome.ACK
 _EXPIRATION_FLAG = EXPIRATION >> 8
 """The flag of the ``expiration`` property in the octet at ``FLAGS_OFFSET``."""
-
-
-class Publisher(Protocol):
-    """Receives publisher confirms (ack or nack) for inclusive ranges of tags."""
-
-    def on_acked(self, first: int, last: int) -> None: ...
-
-    def on_nacked(self, first: int, last: int) -> None: ...
-
-
-class ConfirmSink(Publisher, Protocol):
-    """Receives one queue's confirms: a channel, or an object that combines those of several queues."""
-
-    def missed(self, first: int, last: int) -> None:
-        """Report that the queue was deleted before these messages were committed."""
 
 
 class ConfirmRange:
@@ -120,7 +103,7 @@ class _PendingRequest:
 class LinkedConsumer:
     """The state of one consumer on its client's node."""
 
-    def __init__(self, consumer: Consumer, *, holder: bool = False) -> None:
+    def __init__(self, consumer: ClientConsumer, *, holder: bool = False) -> None:
         self.consumer = consumer
         self.holder = holder
         self.windowed = not consumer.prefetch
@@ -160,9 +143,9 @@ class QueueLink:
         *,
         send: Callable[[int, m.Message], None],
         mark: Callable[[QueueLink], None],
-        congested: Callable[[Consumer], bool],
-        identify: Callable[[Consumer], bytes] = lambda consumer: b"",
-        admit: Callable[[Consumer], bool] = lambda consumer: True,
+        congested: Callable[[ClientConsumer], bool],
+        identify: Callable[[ClientConsumer], bytes] = lambda consumer: b"",
+        admit: Callable[[ClientConsumer], bool] = lambda consumer: True,
         schedule_acks: Callable[[QueueLink], None] = lambda link: link.release_acks(),
     ) -> None:
         self.group = group
@@ -232,11 +215,11 @@ class QueueLink:
         self._settlement_waiters: dict[int, Callable[[bool], None]] = {}
         """The callbacks of ``commit_settlements``, by the number of their ``CommitSettled``."""
         self._consumers: dict[int, LinkedConsumer] = {}
-        self.holders: dict[Channel, Consumer] = {}
+        self.holders: dict[ClientChannel, ClientConsumer] = {}
         """One pseudo-consumer per channel, which holds all of the channel's unacked ``basic.get`` messages."""
         self._drained: dict[int, LinkedConsumer] = {}
         """Consumers that are due more credit once their sockets have room."""
-        self._gets: dict[int, tuple[m.Get, Consumer, Callable[[Delivery | None, int], None]]] = {}
+        self._gets: dict[int, tuple[m.Get, ClientConsumer, Callable[[Delivery | None, int], None]]] = {}
         self._requests: dict[int, _PendingRequest] = {}
         self._next_request = 0
         self._limit_callbacks: dict[int, Callable[[], None]] = {}
@@ -340,7 +323,9 @@ class QueueLink:
 
     # -- consumers ------------------------------------------------------------------------------------
 
-    def attach(self, consumer: Consumer, number: int, on_attached: Callable[[bool | None], None]) -> None:
+    def attach(
+        self, consumer: ClientConsumer, number: int, on_attached: Callable[[bool | None], None]
+    ) -> None:
         """Attach a consumer under ``number``, which is unique on this node.
 
         Calls ``on_attached(in_use)`` with the leader's response, or with None if the queue is deleted first.
@@ -386,7 +371,7 @@ class QueueLink:
         for start in range(m.MAX_RUNS, len(outstanding), m.MAX_RUNS):
             self._send(leader, m.Held(self.group, number, outstanding[start : start + m.MAX_RUNS]))
 
-    def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
         number = _consumer_number(consumer)
         linked = self._consumers.get(number)
         if linked is None or linked.holder:
@@ -406,7 +391,7 @@ class QueueLink:
             self._send_to_leader(m.Query(self.group, self._next_request, False))
             self._next_request += 1
 
-    def cancel(self, consumer: Consumer) -> None:
+    def cancel(self, consumer: ClientConsumer) -> None:
         """Stop deliveries to ``consumer``. It keeps its unacked messages."""
         self._send_buffered()
         number = _consumer_number(consumer)
@@ -418,7 +403,7 @@ class QueueLink:
             self._forget_consumer(number)
         self._send_to_leader(m.Detach(self.group, number, False))
 
-    def release(self, consumer: Consumer) -> None:
+    def release(self, consumer: ClientConsumer) -> None:
         """Remove ``consumer`` and requeue its unacked messages."""
         self._send_buffered()
         number = _consumer_number(consumer)
@@ -435,7 +420,7 @@ class QueueLink:
             del self.holders[linked.consumer.channel]
         return True
 
-    def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
         if OFFSET_ARGUMENT in consumer.arguments:
             self._credit_reader(_consumer_number(consumer), len(positions))
             return
@@ -449,7 +434,7 @@ class QueueLink:
             self._schedule_acks(self)
 
     def commit_settlements(self, done: Callable[[bool], None]) -> None:
-        """See ``port.Queue``."""
+        """See ``client.Queue``."""
         if self.crashed or self._deleted:
             done(self._deleted)
             return
@@ -478,7 +463,7 @@ class QueueLink:
         if settled and linked is not None and not linked.windowed:
             self._send_to_leader(m.Credit(self.group, number, settled, 0))
 
-    def get(self, holder: Consumer, no_ack: bool, done: Callable[[Delivery | None, int], None]) -> None:
+    def get(self, holder: ClientConsumer, no_ack: bool, done: Callable[[Delivery | None, int], None]) -> None:
         """Fetch one message for the pseudo-consumer ``holder``, which must have no other ``basic.get`` pending.
 
         Calls ``done(delivery, remaining message count)``. The delivery is None if the queue is empty.
@@ -489,7 +474,7 @@ class QueueLink:
         self._send_buffered()  # The get must see earlier publishes.
         self._send_to_leader(request)
 
-    def cancel_get(self, holder: Consumer) -> None:
+    def cancel_get(self, holder: ClientConsumer) -> None:
         self._gets.pop(_consumer_number(holder), None)
 
     def count_or_purge(self, purge: bool, done: Callable[[int | None, int], None]) -> int:
@@ -654,7 +639,7 @@ class QueueLink:
         # redelivered.
         for settlement in self._unconfirmed_settlements:
             self._send(node, settlement)
-        held: dict[Consumer, list[int]] = {}
+        held: dict[ClientConsumer, Sequence[int]] = {}
         for channel in {linked.consumer.channel for linked in self._consumers.values()}:
             held.update(channel.outstanding())
         for number, linked in self._consumers.items():
@@ -736,7 +721,7 @@ class QueueLink:
             on_attached(message.in_use)
         elif message.in_use and not linked.holder:
             self.cancel(linked.consumer)
-            linked.consumer.channel.revoke_consumer(linked.consumer)
+            linked.consumer.on_revoked()
 
     def _on_reader_attached(self, node: int, message: m.ReaderAttached) -> None:
         linked = self._consumers.get(message.consumer)
@@ -801,7 +786,7 @@ class QueueLink:
         deliveries = _split_deliveries(message.pieces)
         done(deliveries[0] if deliveries else None, message.ready)
 
-    def hold(self, holder: Consumer) -> None:
+    def hold(self, holder: ClientConsumer) -> None:
         """Track the ``basic.get`` pseudo-consumer ``holder`` until it has no unacked messages."""
         if _consumer_number(holder) not in self._consumers:
             self._consumers[_consumer_number(holder)] = LinkedConsumer(holder, holder=True)
@@ -836,7 +821,7 @@ class QueueLink:
             self._reject_unconfirmed()
         self._on_published(0, m.Published(self.group, self._serial))
 
-    def on_queue_closed(self, lost: bool = True, crashed: bool = False) -> list[Consumer]:
+    def on_queue_closed(self, lost: bool = True, crashed: bool = False) -> list[ClientConsumer]:
         """Fail all pending work after the queue was deleted or has crashed. Return the consumers to cancel.
 
         Unconfirmed publishes are reported as failed if ``lost`` is true, and are confirmed otherwise.
@@ -885,7 +870,7 @@ class QueueLink:
     }
 
 
-def _can_acks_wait(consumer: Consumer, count: int) -> bool:
+def _can_acks_wait(consumer: ClientConsumer, count: int) -> bool:
     """Return whether the leader can keep delivering to ``consumer`` as usual without its last ``count`` acks."""
     # With arguments such as a priority, the exact credit decides which consumer gets a message.
     if consumer.granted_credit is not None or consumer.is_get_holder or consumer.arguments:
@@ -895,13 +880,13 @@ def _can_acks_wait(consumer: Consumer, count: int) -> bool:
     )
 
 
-def _priority(consumer: Consumer) -> int:
+def _priority(consumer: ClientConsumer) -> int:
     """Return ``x-priority``, clamped to the signed 16-bit range of the wire format."""
     priority = consumer.arguments.get("x-priority", 0)
     return max(-32768, min(32767, priority)) if isinstance(priority, int) else 0
 
 
-def _consumer_number(consumer: Consumer) -> int:
+def _consumer_number(consumer: ClientConsumer) -> int:
     number = consumer.handle
     assert isinstance(number, int)  # noqa: S101  # set by attach and get
     return number

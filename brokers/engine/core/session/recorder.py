@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.client import ClientConsumer
 from brokers.engine.core.queue.entries import Run
 from brokers.engine.core.queue.journal import (
     EVENT_BY_OUTCOME,
@@ -49,7 +49,7 @@ class ConsumerIdentity(NamedTuple):
     is_direct: bool = False
 
 
-def encode_consumer_identity(consumer: Consumer) -> bytes:
+def encode_consumer_identity(consumer: ClientConsumer) -> bytes:
     connection = consumer.channel.connection
     name = connection.client_properties.get("connection_name")
     return encode_identity(

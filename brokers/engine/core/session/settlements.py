@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from itertools import chain
 
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.breaker import FailureWindow, Probes
 from brokers.engine.core.queue.consumers import ConsumerState

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection
 from enum import IntEnum
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import resource
 from brokers.engine.core.amqp.properties import decode_selected_headers
 from brokers.engine.core.amqp.table import Timestamp
+from brokers.engine.core.client import ClientConsumer
 from brokers.engine.core.messages.dead_lettering import encode_long_field, rewrite_header
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.metadata.topology import QueueInfo, ResourceKind
@@ -46,7 +46,7 @@ class Start(IntEnum):
     TIME = 4
 
 
-def check_reader(info: QueueInfo, consumer: Consumer, now: int) -> None:
+def check_reader(info: QueueInfo, consumer: ClientConsumer, now: int) -> None:
     """Validate and normalize the ``x-stream-offset`` argument of ``consumer``.
 
     On a stream the offset defaults to ``next``. An age is converted to a timestamp relative to ``now`` (Unix
@@ -67,7 +67,7 @@ def check_reader(info: QueueInfo, consumer: Consumer, now: int) -> None:
         raise errors.precondition_failed(str(error)) from None
     if info.type == STREAM:
         queue_label = resource(ResourceKind.QUEUE, info.name, info.vhost)
-        if consumer.channel.shared_prefetch.limit:
+        if consumer.channel.shared_prefetch_limit:
             raise errors.not_implemented(f"{queue_label} does not support global qos")
         if consumer.no_ack:
             raise errors.not_implemented(f"automatic acknowledgement not supported by stream {queue_label}")

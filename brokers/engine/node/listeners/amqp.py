@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
     from brokers.engine.config import ClusterConfig, NodeConfig
-    from brokers.engine.core.amqp.consumer import Consumer
+    from brokers.engine.core.client import ClientConsumer
     from brokers.engine.node.clocks import SteadyClock
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
@@ -392,18 +392,22 @@ class ClientSockets:
                     client.tick()
                     self.dirty.add(client)
 
-    def is_congested(self, consumer: Consumer) -> bool:
+    def is_congested(self, consumer: ClientConsumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full."""
-        client = self.by_connection.get(consumer.channel.connection)
+        client = self._socket_of(consumer)
         return client is not None and client.is_congested
 
-    def cancel_consumers(self, consumers: Iterable[Consumer]) -> None:
+    def cancel_consumers(self, consumers: Iterable[ClientConsumer]) -> None:
         """Send ``basic.cancel`` to each of ``consumers``."""
         for consumer in consumers:
-            consumer.channel.cancelled_by_broker(consumer)
-            client = self.by_connection.get(consumer.channel.connection)
+            consumer.on_queue_closed()
+            client = self._socket_of(consumer)
             if client is not None:
                 self.mark_dirty(client)
+
+    def _socket_of(self, consumer: ClientConsumer) -> AmqpSocket | None:
+        connection = consumer.channel.connection
+        return self.by_connection.get(connection) if isinstance(connection, Connection) else None
 
     def close_all(self, reason: str) -> None:
         for client in list(self.by_connection.values()):

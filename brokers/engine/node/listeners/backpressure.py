@@ -7,13 +7,12 @@ of that sum and limited separately.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.connection import Connection
+from brokers.engine.core.client import ClientChannel, ClientConnection
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.node.queues.targets import Gather
 
@@ -46,7 +45,7 @@ class _Backlog:
     committed: int
     progress_at: float
     leader_seen_at: float
-    connections: set[Connection] = field(default_factory=set)
+    connections: set[ClientConnection] = field(default_factory=set)
     """Connections that are throttled or were notified because of this link."""
 
 
@@ -59,7 +58,7 @@ class QueueBackpressure:
         directory: Directory,
         queues: Queues,
         alarms: Alarms,
-        connections: Mapping[Connection, str],
+        connections: Container[ClientConnection],
     ) -> None:
         self._scheduler = scheduler
         self._directory = directory
@@ -68,7 +67,7 @@ class QueueBackpressure:
         self._connections = connections
         self._backlogs: dict[QueueLink, _Backlog] = {}
         self._stalled: list[QueueLink] = []
-        self._restricted: set[Connection] = set()
+        self._restricted: set[ClientConnection] = set()
         self._leaderless_bytes = 0
         self._check_at = 0.0
 
@@ -79,7 +78,7 @@ class QueueBackpressure:
         with_leader = sum(link.backlog_bytes for link in self._stalled if link.leader is not None)
         return total - max(0, with_leader - SLOW_LINKS_FACTOR * self._alarms.throttle_bytes)
 
-    def admit(self, channel: Channel, link: QueueLink) -> bool:
+    def admit(self, channel: ClientChannel, link: QueueLink) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
         connection = channel.connection
         if (
@@ -107,14 +106,14 @@ class QueueBackpressure:
         self._find_stalled(now)
         self._leaderless_bytes = sum(link.backlog_bytes for link in self._stalled if link.leader is None)
         is_over_limit = sum(link.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
-        throttled: set[Connection] = set()
-        reasons: dict[Connection, str] = {}
+        throttled: set[ClientConnection] = set()
+        reasons: dict[ClientConnection, str] = {}
         for link in self._stalled:
             backlog = self._backlogs[link]
             link.is_congested = (
                 is_over_limit or link.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
             )
-            backlog.connections &= self._connections.keys()
+            backlog.connections = {client for client in backlog.connections if client in self._connections}
             if link.is_congested:
                 throttled |= backlog.connections
             if now - backlog.leader_seen_at >= NOTIFY_AFTER_S:
@@ -139,6 +138,7 @@ class QueueBackpressure:
                 self._stalled.append(link)
 
 
-def _awaiting_confirms(link: QueueLink) -> set[Connection]:
+def _awaiting_confirms(link: QueueLink) -> set[ClientConnection]:
     sinks = (sink.publisher if isinstance(sink, Gather) else sink for sink in link.waiting_sinks)
-    return {sink.connection for sink in sinks if isinstance(sink, Channel)}
+    # Only a client's channel has a connection. The broker's own publishers have none.
+    return {connection for sink in sinks if (connection := getattr(sink, "connection", None)) is not None}

@@ -16,9 +16,10 @@ from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, Delivery, ReplyCallback, Target
+from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, ReplyCallback
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import ROUTE_POOL_BYTES, split_route
+from brokers.engine.core.client import ClientChannel, Delivery, Target
 from brokers.engine.core.messages.dead_lettering import X_DEATH, mark_republished, rewrite_header
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import check_not_console_vhost
@@ -216,7 +217,7 @@ class NodeBroker:
         self._next_connection = 0
         self._next_consumer = 0
         self._cleanups = PendingCleanups()
-        self._gathers: WeakKeyDictionary[Channel, Gather] = WeakKeyDictionary()
+        self._gathers: WeakKeyDictionary[ClientChannel, Gather] = WeakKeyDictionary()
         self.logins = Logins(self._metadata, console, scheduler.loop)
         self.token_logins: TokenLogins | None = None
         if oauth is not None:
@@ -656,7 +657,7 @@ class NodeBroker:
             target = NoTarget(flow)
         return self.firehose.target(target, queues) if vhost.tracing else target
 
-    def _gather(self, channel: Channel) -> Gather:
+    def _gather(self, channel: ClientChannel) -> Gather:
         gather = self._gathers.get(channel)
         if gather is None:
             gather = self._gathers[channel] = Gather(channel)

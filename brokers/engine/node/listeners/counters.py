@@ -13,7 +13,8 @@ from dataclasses import fields
 from operator import attrgetter
 from weakref import WeakKeyDictionary
 
-from brokers.engine.core.amqp.connection import Connection, Counts
+from brokers.engine.core.amqp.connection import Connection
+from brokers.engine.core.client import Counts
 from brokers.engine.core.metadata.events import QueueCreated, QueueDeleted
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.queue.entries import SettleOutcome

@@ -16,10 +16,10 @@ from struct import Struct
 from weakref import WeakKeyDictionary
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, Outcome
+from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
+from brokers.engine.core.client import ClientChannel, ClientConsumer, Outcome
 
 ADDRESS_PREFIX = DIRECT_REPLY_TO + "."
 
@@ -41,11 +41,11 @@ class ReplyQueue:
     name = DIRECT_REPLY_TO
     group = -1
 
-    def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
-        """See ``port.Queue``. Replies are not limited."""
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
+        """See ``client.Queue``. Replies are not limited."""
 
-    def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
-        """See ``port.Queue``. Replies need no acknowledgement."""
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
+        """See ``client.Queue``. Replies need no acknowledgement."""
 
     def commit_settlements(self, done: Callable[[bool], None]) -> None:
         done(True)
@@ -72,13 +72,13 @@ class Replies:
         self._send = send
         self._queue = ReplyQueue()
         self._consumers: dict[str, Consumer] = {}
-        self._addresses: WeakKeyDictionary[Channel, str] = WeakKeyDictionary()
+        self._addresses: WeakKeyDictionary[ClientChannel, str] = WeakKeyDictionary()
         self._pending_queries: dict[int, Callable[[bool], None]] = {}
         self._last_query_id = 0
 
     # -- channels -------------------------------------------------------------------------------------
 
-    def consume(self, channel: Channel, consumer: Consumer) -> None:
+    def consume(self, channel: ClientChannel, consumer: Consumer) -> None:
         """Register the channel's reply consumer.
 
         Raise ``AmqpError`` 406 if it uses manual acknowledgements or the channel already has one.
@@ -94,14 +94,14 @@ class Replies:
         self._addresses[channel] = address
         self._consumers[address] = consumer
 
-    def address(self, channel: Channel) -> str:
+    def address(self, channel: ClientChannel) -> str:
         """Return the channel's reply address. Raise ``AmqpError`` 406 if it has no reply consumer."""
         address = self._addresses.get(channel)
         if address is None:
             raise errors.precondition_failed("fast reply consumer does not exist")
         return address
 
-    def forget(self, channel: Channel) -> None:
+    def forget(self, channel: ClientChannel) -> None:
         """Remove the channel's reply consumer, if it has one."""
         address = self._addresses.pop(channel, None)
         if address is not None:
@@ -191,7 +191,7 @@ class Replies:
 
 
 class ReplyTarget:
-    """The publish target (``port.Target``) for messages sent to a direct reply-to address."""
+    """The publish target (``client.Target``) for messages sent to a direct reply-to address."""
 
     __slots__ = ("_address", "_replies")
 
@@ -200,9 +200,9 @@ class ReplyTarget:
         self._address = address
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
-        """See ``port.Target``. No queue receives the message, so a mandatory one is also returned."""
+        """See ``client.Target``. No queue receives the message, so a mandatory one is also returned."""
         self._replies.deliver(self._address, route, header, body)
         if mandatory:
             channel.returned(route, header, body)

@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Delivery, Target
 from brokers.engine.core.amqp.properties import BasicProperties, body_size, decode_properties, encode_header
 from brokers.engine.core.amqp.routes import join_route, split_route
+from brokers.engine.core.client import ClientChannel, ClientConsumer, Delivery, Target
 from brokers.engine.core.metadata.state_machine import Metadata
 from brokers.engine.core.metadata.topology import DELAY_QUEUE, Exchange, QueueInfo
 from brokers.engine.core.routing.router import sender_routes
@@ -84,13 +82,13 @@ class Firehose:
         return CopyingTarget(target, self, routed_queues)
 
     def published(
-        self, channel: Channel, routed_queues: list[str], route: bytes, header: bytes, body: bytes
+        self, channel: ClientChannel, routed_queues: list[str], route: bytes, header: bytes, body: bytes
     ) -> None:
         """Trace a publish that was routed to ``routed_queues``."""
         context = self._context(channel) | {"routed_queues": routed_queues}
         self._publish(channel, "publish", split_route(route)[0], [(route, header, body, context)])
 
-    def delivered(self, consumer: Consumer, batch: Sequence[Delivery]) -> None:
+    def delivered(self, consumer: ClientConsumer, batch: Sequence[Delivery]) -> None:
         """Trace a batch of deliveries."""
         channel = consumer.channel
         context = self._context(channel)
@@ -101,7 +99,7 @@ class Firehose:
         )
         self._publish(channel, "deliver", consumer.queue.name, messages)
 
-    def _context(self, channel: Channel) -> dict[str, object]:
+    def _context(self, channel: ClientChannel) -> dict[str, object]:
         connection = channel.connection
         return {
             "node": self._node,
@@ -113,7 +111,7 @@ class Firehose:
 
     def _publish(
         self,
-        channel: Channel,
+        channel: ClientChannel,
         event: str,
         name: str,
         messages: Iterable[tuple[bytes, bytes, bytes, Mapping[str, object]]],
@@ -127,7 +125,7 @@ class Firehose:
 
 
 class CopyingTarget:
-    """A ``port.Target`` that traces each publish and passes it on to another target."""
+    """A ``client.Target`` that traces each publish and passes it on to another target."""
 
     __slots__ = ("_firehose", "_routed_queues", "_target")
 
@@ -137,7 +135,7 @@ class CopyingTarget:
         self._routed_queues = routed_queues
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         self._firehose.published(channel, self._routed_queues, route, header, body)
         self._target.publish(channel, tag, route, header, body, mandatory)

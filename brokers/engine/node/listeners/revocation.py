@@ -14,12 +14,12 @@ from brokers.engine.core.amqp.assembly import accept_header
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.constants import Reply
-from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.limits import TimeSlice
 from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
+from brokers.engine.core.client import ClientConnection, ClientConsumer
 from brokers.engine.core.metadata.authorization import CONSOLE_USER, Authorizer
 from brokers.engine.core.metadata.handlers.names import (
     authorize_publish,
@@ -45,7 +45,7 @@ class Revocation:
         self._metadata = metadata
         self._slice = time_slice
         self._id_of = id_of
-        self._reviews: dict[Connection, bool] = {}
+        self._reviews: dict[ClientConnection, bool] = {}
         """Connections under review, and whether another change has arrived since the review began."""
 
     def review(self, connection: Connection) -> None:
@@ -66,7 +66,7 @@ class Revocation:
                 partial(connection.call_isolated, self._advance, connection, self._steps(connection))
             )
 
-    def admit_delivery(self, consumer: Consumer) -> bool:
+    def admit_delivery(self, consumer: ClientConsumer) -> bool:
         """Check a consumer's read permission before a delivery, while a permission change is processed.
 
         Close the channel if the permission was revoked. Return False if the delivery has to wait.

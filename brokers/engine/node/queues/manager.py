@@ -16,7 +16,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, TypeVar
 
 from brokers.engine.control.rows import LeaderChange
-from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.client import ClientConsumer
 from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.topology import QueueInfo
@@ -80,7 +80,7 @@ class Queues:
         revocation: Revocation,
         memory: MemoryBudget,
         *,
-        is_congested: Callable[[Consumer], bool],
+        is_congested: Callable[[ClientConsumer], bool],
         unreachable_nodes: Callable[[], set[int]],
         on_dead_letters: Callable[[QueueLeader], None],
         on_last_consumer_gone: Callable[[int], None],
@@ -218,7 +218,7 @@ class Queues:
             link.has_internal_messages |= moving
             link.add(gather, tag, route, header, body)
 
-    def _admit_delivery(self, consumer: Consumer) -> bool:
+    def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         # Without a lease, this node may have missed a revocation that was reported as done.
         return self._lease.is_current() and self._revocation.admit_delivery(consumer)
 
@@ -432,7 +432,7 @@ class Queues:
         if replica is not None:
             replica.retire()
 
-    def remove(self, info: QueueInfo, reason: Reason) -> list[Consumer]:
+    def remove(self, info: QueueInfo, reason: Reason) -> list[ClientConsumer]:
         """Remove a deleted queue. Return its local consumers, which must be canceled."""
         group = info.group
         self.drop_replica(group)

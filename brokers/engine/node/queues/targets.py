@@ -1,21 +1,20 @@
-"""Publish targets (``port.Target``), which connections cache per exchange and routing key."""
+"""Publish targets (``client.Target``), which connections cache per exchange and routing key."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.port import Target
 from brokers.engine.core.amqp.routes import PUBLISH_IDS
+from brokers.engine.core.client import ClientChannel, Publisher, Target
 from brokers.engine.core.messages.sampling import Sampler
 from brokers.engine.core.routing.traffic import Flow
-from brokers.engine.core.session.link import Publisher, QueueLink
+from brokers.engine.core.session.link import QueueLink
 
 REFERENCE_BYTES = 8
 """The memory that a target needs for each of its queues."""
 
-Admit = Callable[[Channel, QueueLink], bool]
+Admit = Callable[[ClientChannel, QueueLink], bool]
 """Applies back-pressure for a congested link. Returns False if it has closed the connection instead."""
 
 
@@ -31,7 +30,7 @@ class QueueTarget:
         self._admit = admit
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         self._flow.published += 1
         self._exchange.routed += 1
@@ -49,7 +48,7 @@ class NoTarget:
         self._flow = flow
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         counts, flow = channel.connection.counts, self._flow
         flow.published += 1
@@ -135,7 +134,11 @@ class FanoutTarget:
     __slots__ = ("_admit", "_flow", "_gather", "_links")
 
     def __init__(
-        self, links: tuple[QueueLink, ...], gather: Callable[[Channel], Gather], admit: Admit, flow: Flow
+        self,
+        links: tuple[QueueLink, ...],
+        gather: Callable[[ClientChannel], Gather],
+        admit: Admit,
+        flow: Flow,
     ) -> None:
         self._flow = flow
         self._admit = admit
@@ -147,7 +150,7 @@ class FanoutTarget:
         return len(self._links)
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         flow = self._flow
         flow.published += 1
@@ -172,7 +175,7 @@ class ComputedTarget:
         self._find = find
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         self.find(header).publish(channel, tag, route, header, body, mandatory)
 
@@ -194,7 +197,7 @@ class SampledTarget:
         self._samplers = samplers
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         for sampler in self._samplers:
             sampler.offer(route, header, body)
@@ -211,7 +214,7 @@ class RewritingTarget:
         self._header = header
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         self._target.publish(channel, tag, route, self._header, body, mandatory)
 

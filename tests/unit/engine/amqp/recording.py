@@ -14,8 +14,8 @@ from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError, login_refused, no_exchange, vhost_not_found
 from brokers.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
 from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
-from brokers.engine.core.amqp.port import Delivery, Outcome, Target
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome, Target
 
 
 class RecordingQueue:
@@ -30,7 +30,7 @@ class RecordingQueue:
         self.settlement_waiters: list[Callable[[bool], None]] | None = None
         """Set this to a list to commit settlements by hand."""
 
-    def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
         if positions:
             self.settled.append((consumer.tag, list(positions), outcome))
 
@@ -40,7 +40,7 @@ class RecordingQueue:
         else:
             self.settlement_waiters.append(done)
 
-    def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
         if consumer.granted_credit is None:
             self.limits.append((consumer.tag, consumer.prefetch))
         else:
@@ -147,7 +147,7 @@ class RecordingBroker:
         self.calls.append(("admit_held", route))
 
     def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         self.time += self.cost
         self.calls.append(("publish", channel.number, tag, route, header, body, mandatory))

@@ -9,8 +9,8 @@ from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import exclusive_use, no_queue
 from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.engine.core.client import Outcome
 from tests.unit.engine.amqp.recording import (
     Client,
     delivery,

@@ -7,7 +7,7 @@ from typing import cast
 
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from tests.unit.engine.amqp.recording import Client, RecordingQueue, delivery, open_client, publish
 
 

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Delivery, Outcome
+from brokers.engine.core.client import Delivery, Outcome
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.queue.entries import SETTLE
 from brokers.engine.core.session import messages as m

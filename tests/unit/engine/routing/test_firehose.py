@@ -8,10 +8,10 @@ from typing import cast
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Target
 from brokers.engine.core.amqp.properties import BasicProperties, body_size, decode_properties, encode_header
 from brokers.engine.core.amqp.routes import join_route, split_route
 from brokers.engine.core.amqp.table import MAX_DEPTH, Timestamp
+from brokers.engine.core.client import Target
 from brokers.engine.core.metadata import commands, snapshot
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.session.link import QueueLink

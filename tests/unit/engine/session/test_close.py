@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.queue.empty_check import EmptyCheck
 from brokers.engine.core.queue.state import QueueState

@@ -9,8 +9,8 @@ from typing import cast
 import pytest
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.properties import EXPIRATION
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
 from brokers.engine.core.session.link import MAX_DELAYED_ACKS, QueueLink
 from brokers.engine.core.session.settlements import ACK_INTERVAL_MS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue.consumers import ConsumerState
 from brokers.engine.core.queue.delivery import Dispatcher
 from brokers.engine.core.queue.state import QueueState

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue import entries
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.settlements import ACK_INTERVAL_MS

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.session.leader import QueueLeader
 from tests.unit.engine.session.test_session import GROUP, Confirms, FakeConsumer, World
 

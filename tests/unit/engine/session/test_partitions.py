@@ -8,8 +8,8 @@ from typing import cast
 import pytest
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue.empty_check import EmptyCheck
 from brokers.engine.core.queue.settings import QueueSettings
 from brokers.engine.core.session import messages as m
@@ -24,7 +24,7 @@ class RevocableConsumer(FakeConsumer):
     in_use: bool | None = None
     is_revoked: bool = False
 
-    def revoke_consumer(self, consumer: object) -> None:
+    def on_revoked(self) -> None:
         self.is_revoked = True
 
 

@@ -6,8 +6,8 @@ from types import MappingProxyType
 from typing import cast
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Delivery, Outcome
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.engine.core.client import Delivery, Outcome
 from brokers.engine.core.messages.table_values import Arguments
 from brokers.engine.core.queue.settings import QueueSettings
 from brokers.engine.core.queue.state import QueueState

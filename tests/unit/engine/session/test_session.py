@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Delivery, Outcome
+from brokers.engine.core.client import Delivery, Outcome
 from brokers.engine.core.queue import entries
 from brokers.engine.core.queue.entries import EntryMessages
 from brokers.engine.core.queue.state import MAX_ORIGINS, QueueState

@@ -10,10 +10,9 @@ import pytest
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.port import Outcome
-from brokers.engine.core.amqp.prefetch import SharedPrefetch
 from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 from brokers.engine.core.amqp.table import Timestamp
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.queue.arguments import STREAM
 from brokers.engine.core.queue.settings import resolve_settings
@@ -189,7 +188,7 @@ def test_timestamp_offset_misses_nothing_when_new_leaders_clock_is_behind() -> N
 )
 def test_stream_consumer_options_are_validated(more: dict[str, Any], code: int) -> None:
     info = QueueInfo("/", "s", True, False, None, {}, 1, type=STREAM)
-    channel = cast(Channel, SimpleNamespace(shared_prefetch=SharedPrefetch()))
+    channel = cast(Channel, SimpleNamespace(shared_prefetch_limit=0))
     offset = more.pop("offset", "5m")
     with pytest.raises(AmqpError) as caught:
         check_reader(info, Consumer(channel, "tag", arguments={OFFSET_ARGUMENT: offset}, **more), 0)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import cast
 
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.properties import (
     BasicProperties,
     decode_properties,
     decode_selected_headers,
     encode_header,
 )
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue.entries import SETTLE
 from brokers.engine.core.queue.settings import resolve_settings
 from brokers.engine.core.session import messages as m
