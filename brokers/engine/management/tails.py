@@ -111,7 +111,7 @@ class TailsApi(Api):
         # A queue that was deleted and declared again has a new link.
         if kind == "queue" and (link := self._queues.link(vhost.queues[name])) is not tail.link:
             tail.link = link
-            link.samplers.append(tail.sampler)
+            link.publishes.samplers.append(tail.sampler)
         return tail
 
     def _stop(self, tail_id: str) -> None:
@@ -121,7 +121,7 @@ class TailsApi(Api):
         if tail.expiry is not None:
             tail.expiry.cancel()
         if tail.link is not None:
-            tail.link.samplers.remove(tail.sampler)
+            tail.link.publishes.samplers.remove(tail.sampler)
         if tail.kind == "exchange":
             self._queues.exchange_taps.remove(tail.vhost, tail.sampler)
             self._invalidate_routes()

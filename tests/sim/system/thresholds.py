@@ -45,7 +45,8 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "MARK_INTERVAL_MS": (1000, 100),
         "SAMPLE_INTERVAL_BYTES": (16 * KIB, KIB),
     },
-    "core.session.link": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB), "MAX_DELAYED_ACKS": (128, 2)},
+    "core.session.link_publishes": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB)},
+    "core.session.link_settlements": {"MAX_DELAYED_ACKS": (128, 2)},
     "core.session.mover": {"MAX_ENTRIES_PER_ITERATION": (64, 1), "MIN_SPACE_AMPLIFICATION": (4, 2)},
     "core.session.settlements": {"MAX_PENDING_ACKS": (256, 1), "MAX_RETURNS_PER_ITERATION": (4096, 3)},
     "core.session.expiry_and_limits": {
@@ -59,6 +60,10 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
 The first value is the usual one. Many are scaled down, so that rare events occur within a minute.
 """
 USUAL_VALUE_SHARE = 0.3
+SEED_NAMES = dict.fromkeys(
+    ("core.session.link_publishes", "core.session.link_settlements"), "core.session.link"
+)
+"""The names that seed the thresholds of renamed modules, so that known seeds keep their values."""
 
 
 def set_thresholds(seed: int | None) -> dict[str, float]:
@@ -69,7 +74,7 @@ def set_thresholds(seed: int | None) -> dict[str, float]:
         fields_by_class: dict[str, dict[str, float]] = defaultdict(dict)
         for name, (value, *others) in thresholds.items():
             # Each threshold has its own generator, so that a new threshold does not change the others.
-            rng = random.Random(f"{seed} {module_name} {name}")
+            rng = random.Random(f"{seed} {SEED_NAMES.get(module_name, module_name)} {name}")
             if seed is not None and rng.random() >= USUAL_VALUE_SHARE:
                 value = unusual[name] = rng.choice(others)
             class_name, _, attribute = name.rpartition(".")

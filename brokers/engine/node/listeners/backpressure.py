@@ -74,8 +74,8 @@ class QueueBackpressure:
     @property
     def exempt_bytes(self) -> int:
         """The uncommitted bytes of stalled queues, which do not count toward the node-wide publish throttle."""
-        total = sum(link.backlog_bytes for link in self._stalled)
-        with_leader = sum(link.backlog_bytes for link in self._stalled if link.leader is not None)
+        total = sum(link.publishes.backlog_bytes for link in self._stalled)
+        with_leader = sum(link.publishes.backlog_bytes for link in self._stalled if link.leader is not None)
         return total - max(0, with_leader - SLOW_LINKS_FACTOR * self._alarms.throttle_bytes)
 
     def admit(self, channel: ClientChannel, link: QueueLink) -> bool:
@@ -104,14 +104,19 @@ class QueueBackpressure:
             return
         self._check_at = now + CHECK_INTERVAL_S
         self._find_stalled(now)
-        self._leaderless_bytes = sum(link.backlog_bytes for link in self._stalled if link.leader is None)
-        is_over_limit = sum(link.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
+        self._leaderless_bytes = sum(
+            link.publishes.backlog_bytes for link in self._stalled if link.leader is None
+        )
+        is_over_limit = (
+            sum(link.publishes.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
+        )
         throttled: set[ClientConnection] = set()
         reasons: dict[ClientConnection, str] = {}
         for link in self._stalled:
             backlog = self._backlogs[link]
             link.is_congested = (
-                is_over_limit or link.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
+                is_over_limit
+                or link.publishes.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
             )
             backlog.connections = {client for client in backlog.connections if client in self._connections}
             if link.is_congested:
@@ -129,8 +134,8 @@ class QueueBackpressure:
         previous, self._backlogs, self._stalled = self._backlogs, {}, []
         for link in self._queues.load.links:
             backlog = previous.get(link)
-            if backlog is None or backlog.committed != link.committed_batches:
-                backlog = _Backlog(link.committed_batches, now, now)
+            if backlog is None or backlog.committed != link.publishes.committed_batches:
+                backlog = _Backlog(link.publishes.committed_batches, now, now)
             if link.leader is not None:
                 backlog.leader_seen_at = now
             self._backlogs[link] = backlog
@@ -139,6 +144,6 @@ class QueueBackpressure:
 
 
 def _awaiting_confirms(link: QueueLink) -> set[ClientConnection]:
-    sinks = (sink.publisher if isinstance(sink, Gather) else sink for sink in link.waiting_sinks)
+    sinks = (sink.publisher if isinstance(sink, Gather) else sink for sink in link.publishes.waiting_sinks)
     # Only a client's channel has a connection. The broker's own publishers have none.
     return {connection for sink in sinks if (connection := getattr(sink, "connection", None)) is not None}

@@ -504,11 +504,11 @@ class NodeBroker:
             if may_auto_delete and ready is not None and not consumers:
                 # If the leader has closed the queue by now, this is answered only by the deletion. It keeps the
                 # queue for consumers on unreachable nodes.
-                link.count_or_purge(False, finish)
+                link.requests.count_or_purge(False, finish)
             else:
                 finish()
 
-        link.count_or_purge(False, answered)
+        link.requests.count_or_purge(False, answered)
 
     def topology_changed(self, event: Event) -> None:
         """Invalidate cached routes and checked headers, and review the connections whose access has changed.
@@ -847,11 +847,11 @@ class NodeBroker:
             answer(0, 0)
             return
         if query.action == "close":
-            number = link.close(query.if_unused, query.if_empty, request.step(answer))
+            number = link.requests.close(query.if_unused, query.if_empty, request.step(answer))
         else:
-            number = link.count_or_purge(query.action == "purge", request.step(answer))
+            number = link.requests.count_or_purge(query.action == "purge", request.step(answer))
         request.wait_for(
-            _queue_dependency(info, link), lambda: self._awake() if link.withdraw(number) else None
+            _queue_dependency(info, link), lambda: self._awake() if link.requests.withdraw(number) else None
         )
 
     # -- consumers ------------------------------------------------------------------------------------
@@ -890,8 +890,8 @@ class NodeBroker:
                 self.activity.record("consumes", channel.connection, info)
                 done(m.BasicConsumeOk(consumer.tag))
 
-        request.wait_for(_queue_dependency(info, link), lambda: link.release(consumer))
-        link.attach(consumer, self._next_consumer_id(), request.step(on_attached))
+        request.wait_for(_queue_dependency(info, link), lambda: link.consumers.release(consumer))
+        link.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
 
     def _available_link(self, info: QueueInfo) -> QueueLink:
         """Return this node's session with a queue's leader.
@@ -911,7 +911,7 @@ class NodeBroker:
         if self._replies.is_reply_consumer(consumer):
             self._replies.forget(consumer.channel)
         else:
-            self._with_link(consumer, lambda link: link.cancel(consumer))
+            self._with_link(consumer, lambda link: link.consumers.cancel(consumer))
             self._with_link(
                 consumer, lambda link: self._on_consumer_released(consumer.channel.connection, link)
             )
@@ -929,7 +929,7 @@ class NodeBroker:
         except AmqpError as error:
             done(error)
             return
-        holder = None if method.no_ack else link.holders.get(channel)
+        holder = None if method.no_ack else link.consumers.holders.get(channel)
         if holder is None:
             holder = Consumer(channel, "", no_ack=method.no_ack, is_get_holder=True)
             holder.queue, holder.handle = link, self._next_consumer_id()
@@ -939,17 +939,17 @@ class NodeBroker:
                 done(_crashed_error(info))
                 return
             if delivery is not None and not method.no_ack:
-                link.hold(holder)
+                link.consumers.hold(holder)
             done(delivery, ready, holder)
 
-        request.wait_for(_queue_dependency(info, link), lambda: link.cancel_get(holder))
-        link.get(holder, method.no_ack, request.step(on_result))
+        request.wait_for(_queue_dependency(info, link), lambda: link.consumers.cancel_get(holder))
+        link.consumers.get(holder, method.no_ack, request.step(on_result))
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         released: dict[QueueLink, bool] = {}
 
         def release(link: QueueLink, consumer: Consumer) -> None:
-            link.release(consumer)
+            link.consumers.release(consumer)
             released[link] = released.get(link, False) or not consumer.is_get_holder
 
         for consumer in consumers:

@@ -61,7 +61,7 @@ class SystemPublisher:
                 for link in map(self._link, queues):
                     # A stalled queue must not hold up clients or fill the memory.
                     if not link.is_congested:
-                        link.add(None, 0, route, header, body)
+                        link.publishes.add(None, 0, route, header, body)
         except WorkLimitExceeded as error:
             if vhost not in self._reported_vhosts:
                 self._reported_vhosts.add(vhost)

@@ -113,8 +113,8 @@ class DeadLettering:
         for queue in targets:
             link = self._link(queue)
             publisher.links.add(link)
-            link.has_internal_messages = True
-            link.add(publisher.gather, tag, dead_letter.route, dead_letter.header, message.body)
+            link.publishes.has_internal_messages = True
+            link.publishes.add(publisher.gather, tag, dead_letter.route, dead_letter.header, message.body)
 
     def _retain(
         self, publisher: DeadLetterPublisher, info: QueueInfo, message: DyingMessage, error: WorkLimitExceeded

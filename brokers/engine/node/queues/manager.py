@@ -32,7 +32,8 @@ from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.codec import decode, encode
 from brokers.engine.core.session.expiry_and_limits import NEVER
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import PublishBacklog, QueueLink
+from brokers.engine.core.session.link import QueueLink
+from brokers.engine.core.session.link_publishes import PublishBacklog
 from brokers.engine.core.session.recorder import encode_consumer_identity
 from brokers.engine.node.cluster.peers import DELIVERY, SESSION, Peers
 from brokers.engine.node.queues.fences import Fences, Guard, contain
@@ -191,7 +192,7 @@ class Queues:
             )
             self.links[info.group] = link
             if (settings := self._settings.get(info.group)) is not None:
-                link.configure(settings)
+                link.settlements.configure(settings)
             leader = self.leaders.get(info.group)
             if leader is not None and (leader[0] == self._me or leader[0] in self._peers.links):
                 link.leader, link.term = leader
@@ -210,13 +211,13 @@ class Queues:
     ) -> None:
         """Publish a message to ``queues``, each of which confirms ``tag`` to ``gather``.
 
-        ``moving`` marks a message that is already stored in the broker (``QueueLink.has_internal_messages``).
+        ``moving`` marks a message that is already stored in the broker (``LinkPublishes.has_internal_messages``).
         """
         gather.expect(tag, len(queues))
         for queue in queues:
             link = self.link(queue)
-            link.has_internal_messages |= moving
-            link.add(gather, tag, route, header, body)
+            link.publishes.has_internal_messages |= moving
+            link.publishes.add(gather, tag, route, header, body)
 
     def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         # Without a lease, this node may have missed a revocation that was reported as done.
@@ -236,7 +237,7 @@ class Queues:
     def release_acks(self) -> None:
         """Send the acks that the links have delayed. Called on every tick."""
         for link in self._links_with_delayed_acks:
-            link.release_acks()
+            link.settlements.release_acks()
         self._links_with_delayed_acks.clear()
 
     def _mark_link(self, link: QueueLink) -> None:
@@ -391,7 +392,7 @@ class Queues:
         self._outdated.discard(group)
         link = self.links.get(group)
         if link is not None:
-            link.configure(settings)
+            link.settlements.configure(settings)
         replica = self.replicas.get(group)
         if replica is not None:
             self._track_message_groups(replica)
@@ -660,7 +661,7 @@ class Queues:
         """
         self.load.allow(allowance, max_allowance)
         for link in self.links.values():
-            if link.has_unsent_batches:
+            if link.publishes.has_unsent_batches:
                 self.schedule_flush(link)
 
     @property

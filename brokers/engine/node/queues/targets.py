@@ -36,7 +36,7 @@ class QueueTarget:
         self._exchange.routed += 1
         link = self._link
         if not link.is_congested or self._admit(channel, link):
-            link.add(channel if tag else None, tag, route, header, body)
+            link.publishes.add(channel if tag else None, tag, route, header, body)
 
 
 class NoTarget:
@@ -163,7 +163,7 @@ class FanoutTarget:
         for link in self._links:
             if link.is_congested and not self._admit(channel, link):
                 return
-            link.add(sink, tag, route, header, body)
+            link.publishes.add(sink, tag, route, header, body)
 
 
 class ComputedTarget:

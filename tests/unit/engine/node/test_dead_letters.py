@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,10 +21,6 @@ from brokers.engine.core.session.link import QueueLink
 from brokers.engine.node.queues.dead_letters import DeadLettering
 from brokers.engine.node.queues.fences import Fences
 from tests.unit.engine.metadata.support import Cluster
-
-
-class Link:
-    def add(self, *message: object) -> None: ...
 
 
 def test_delayed_exchange_named_like_the_queue_is_not_a_cycle() -> None:
@@ -52,7 +49,7 @@ def test_delayed_exchange_named_like_the_queue_is_not_a_cycle() -> None:
 
     def link(info: QueueInfo) -> QueueLink:
         reached.append(info.type)
-        return cast(QueueLink, Link())
+        return cast(QueueLink, Mock())
 
     guard = Fences(1, lambda group, error: pytest.fail(repr(error))).guard
     DeadLettering(cluster.metadata, link, lambda leader: None, guard, ExchangeTaps()).send(leader)

@@ -33,7 +33,10 @@ class Node:
         self.keys: list[str] = []
         self.wakes: list[None] = []
         link = SimpleNamespace(
-            is_congested=False, add=lambda sink, tag, route, *content: self.keys.append(split_route(route)[1])
+            is_congested=False,
+            publishes=SimpleNamespace(
+                add=lambda sink, tag, route, *content: self.keys.append(split_route(route)[1])
+            ),
         )
         self.slice = TimeSlice(count().__next__)
         self.events = EventExchange(

@@ -43,8 +43,8 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
 
         [info] = node.service.metadata.state.queues()
         link = node.queues.link(info)
-        monkeypatch.setattr(link, "_identify", lambda consumer: b"")
-        monkeypatch.setattr(link, "_admit", lambda consumer: True)
+        monkeypatch.setattr(link.consumers, "_identify", lambda consumer: b"")
+        monkeypatch.setattr(link.consumers, "_admit", lambda consumer: True)
         monkeypatch.setattr(node.replication, "propose", record_propose)
         monkeypatch.setattr(node.peers, "flush", record_flush)
         holder = cast(Consumer, FakeConsumer(no_ack=True, handle=1))
@@ -54,7 +54,7 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
             events.append("got")
             link.settle(holder, (delivery[0],), Outcome.ACK)
 
-        link.get(holder, True, on_reply)
+        link.consumers.get(holder, True, on_reply)
         await settled.wait()
         await node.stop()
 
@@ -119,8 +119,8 @@ def test_fault_while_sending_confirms_restarts_only_the_queue(
             send(node_id, message)
 
         monkeypatch.setattr(node.queues, "send", fail_once)
-        link.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
-        while link.committed_batches < 2 and not node.scheduler.failed.done():
+        link.publishes.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
+        while link.publishes.committed_batches < 2 and not node.scheduler.failed.done():
             await asyncio.sleep(0)
         has_failed = node.scheduler.failed.done()
         monkeypatch.undo()

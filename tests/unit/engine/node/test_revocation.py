@@ -17,7 +17,8 @@ from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.session.link import QueueLink
+from brokers.engine.core.session.link_consumers import LinkConsumers
+from brokers.engine.core.session.link_requests import LinkRequests
 from brokers.engine.management.definitions import export
 from brokers.engine.node.listeners import logins
 from brokers.engine.node.listeners.revocation import Revocation
@@ -72,7 +73,7 @@ def test_losing_read_permission_closes_the_channel_and_requeues(run: Run, holder
 def test_an_unanswered_get_is_revoked(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
         client = await with_message(broker)
-        monkeypatch.setattr(QueueLink, "get", lambda *args: None)
+        monkeypatch.setattr(LinkConsumers, "get", lambda *args: None)
         client.send(m.BasicGet("q"))
         await permit(broker, read="")
         assert (await client.expect(m.ChannelClose)).reply_code == 403
@@ -343,7 +344,7 @@ def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
         client = await broker.connect()
         await client.call(m.QueueDeclare("tap", exclusive=True))
         with monkeypatch.context() as patch:
-            patch.setattr(QueueLink, "count_or_purge", lambda *args: 0)
+            patch.setattr(LinkRequests, "count_or_purge", lambda *args: 0)
             client.send(m.QueueBind("tap", "amq.fanout"))
         await permit(broker, read="^tap$")
         assert "amq.fanout" in (await client.expect(m.ConnectionClose)).reply_text

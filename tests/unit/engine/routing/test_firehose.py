@@ -78,7 +78,9 @@ def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None
             QueueLink,
             SimpleNamespace(
                 is_congested=False,
-                add=lambda sink, tag, route, header, body: added.append(split_route(route)),
+                publishes=SimpleNamespace(
+                    add=lambda sink, tag, route, *content: added.append(split_route(route))
+                ),
             ),
         )
 

@@ -18,14 +18,14 @@ def world_with_messages(published: int) -> World:
     world = World()
     world.elect(1)
     for tag in range(1, published + 1):
-        world.links[1].add(Confirms(), tag, b"\0\1q", b"h", b"%d" % tag)
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"%d" % tag)
     world.settle()
     return world
 
 
 def consume_until_in_flight(world: World, consumer: FakeConsumer) -> None:
     """Attach ``consumer`` on node 2 and step until it has some messages and others are in flight."""
-    world.links[2].attach(cast(Consumer, consumer), 1, lambda in_use: None)
+    world.links[2].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     while not consumer.received or not any(isinstance(message, m.Deliver) for _, _, message in world.wire):
         assert world.step()
 
@@ -34,7 +34,7 @@ def drain_remaining(world: World) -> list[Delivery]:
     """Consume and return all messages that remain in the queue."""
     world.settle()
     other = FakeConsumer(prefetch=0, no_ack=True)
-    world.links[3].attach(cast(Consumer, other), 99, lambda in_use: None)
+    world.links[3].consumers.attach(cast(Consumer, other), 99, lambda in_use: None)
     world.settle()
     assert world.state.messages == 0
     return other.received
@@ -86,7 +86,7 @@ def test_abandoned_get_does_not_remove_the_message() -> None:
         assert delivery is not None
         world.links[2].settle(holder, [delivery[0]], Outcome.UNSENT)
 
-    world.links[2].get(holder, True, return_unsent)
+    world.links[2].consumers.get(holder, True, return_unsent)
     world.settle()
     assert world.state.messages == 1
     assert [(position, redelivered) for position, redelivered, *_ in drain_remaining(world)] == [(0, False)]
@@ -97,7 +97,7 @@ def test_get_is_answered_again_when_its_reply_was_lost(no_ack: bool) -> None:
     world = world_with_messages(2)
     deliveries: list[Delivery | None] = []
     holder = cast(Consumer, FakeConsumer(no_ack=no_ack, handle=1))
-    world.links[2].get(holder, no_ack, lambda delivery, ready: deliveries.append(delivery))
+    world.links[2].consumers.get(holder, no_ack, lambda delivery, ready: deliveries.append(delivery))
     while not any(isinstance(message, m.GetResponse) for _, _, message in world.wire):
         assert world.step()
     world.wire.clear()

@@ -51,14 +51,16 @@ def close(
     world: World, *, if_unused: bool = False, if_empty: EmptyCheck = EmptyCheck.NONE, node: int = 2
 ) -> Answers:
     answers: Answers = []
-    world.links[node].close(if_unused, if_empty, lambda ready, consumers: answers.append((ready, consumers)))
+    world.links[node].requests.close(
+        if_unused, if_empty, lambda ready, consumers: answers.append((ready, consumers))
+    )
     return answers
 
 
 def attach(world: World, number: int) -> tuple[FakeConsumer, list[bool | None]]:
     consumer = FakeConsumer()
     joined: list[bool | None] = []
-    world.links[3].attach(cast(Consumer, consumer), number, joined.append)
+    world.links[3].consumers.attach(cast(Consumer, consumer), number, joined.append)
     world.settle()
     return consumer, joined
 
@@ -74,10 +76,10 @@ def test_queue_closed_as_empty_accepts_nothing_more(world: World) -> None:
     assert answers == [(0, 0)]
     assert leader(world).delete_reason == Reason.DELETED
     publisher = Publisher()
-    world.links[1].add(publisher, 1, b"\0\1q", b"h", b"late")
+    world.links[1].publishes.add(publisher, 1, b"\0\1q", b"h", b"late")
     _, joined = attach(world, 5)
     counted: Answers = []
-    world.links[1].count_or_purge(False, lambda ready, consumers: counted.append((ready, consumers)))
+    world.links[1].requests.count_or_purge(False, lambda ready, consumers: counted.append((ready, consumers)))
     world.settle()
     assert (world.state.published, publisher.confirmed_tags, joined, counted) == (0, [], [], [])
 
@@ -89,14 +91,14 @@ def test_queue_closed_as_empty_accepts_nothing_more(world: World) -> None:
 
 def test_publish_counts_as_confirmed_when_queue_closes_without_loss(world: World) -> None:
     publisher = Publisher()
-    world.links[1].add(publisher, 1, b"\0\1q", b"h", b"m")
+    world.links[1].publishes.add(publisher, 1, b"\0\1q", b"h", b"m")
     world.links[1].on_queue_closed(lost=False)
     assert (publisher.confirmed_tags, publisher.refused_tags) == ([1], [])
 
 
 def test_unacked_message_prevents_an_operators_delete(world: World) -> None:
     consumer, _ = attach(world, 5)
-    world.links[1].add(Publisher(), 1, b"\0\1q", b"h", b"m")
+    world.links[1].publishes.add(Publisher(), 1, b"\0\1q", b"h", b"m")
     world.settle()
     assert consumer.held == [0]
     answers = close(world, if_empty=EmptyCheck.ALL)
@@ -111,7 +113,7 @@ def test_unacked_message_prevents_an_operators_delete(world: World) -> None:
 
 def test_unacked_message_does_not_prevent_a_clients_delete(world: World) -> None:
     consumer, _ = attach(world, 5)
-    world.links[1].add(Publisher(), 1, b"\0\1q", b"h", b"m")
+    world.links[1].publishes.add(Publisher(), 1, b"\0\1q", b"h", b"m")
     world.settle()
     assert consumer.held == [0]
     answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED)
@@ -121,9 +123,9 @@ def test_unacked_message_does_not_prevent_a_clients_delete(world: World) -> None
 
 def test_requeued_message_prevents_a_clients_delete(world: World) -> None:
     consumer, _ = attach(world, 5)
-    world.links[1].add(Publisher(), 1, b"\0\1q", b"h", b"m")
+    world.links[1].publishes.add(Publisher(), 1, b"\0\1q", b"h", b"m")
     world.settle()
-    world.links[3].release(cast(Consumer, consumer))
+    world.links[3].consumers.release(cast(Consumer, consumer))
     answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED, node=3)
     world.settle()
     assert (answers, leader(world).closed) == ([(1, 0)], False)
@@ -134,7 +136,7 @@ def test_if_unused_delete_is_rejected_while_queue_has_consumers(world: World) ->
     refused = close(world, if_unused=True)
     world.settle()
     assert (refused, leader(world).closed) == ([(0, 1)], False)
-    world.links[3].release(cast(Consumer, consumer))
+    world.links[3].consumers.release(cast(Consumer, consumer))
     answers = close(world, if_unused=True)
     world.settle()
     assert (answers, leader(world).closed) == ([(0, 0)], True)
@@ -156,7 +158,7 @@ def test_confirmed_messages_were_consumed_before_the_queue_closed(steps: list[st
     for number, step in enumerate(steps, 1):
         if step == "publish":
             sent += 1
-            world.links[1 + sent % 3].add(publisher, sent, b"\0\1q", b"h", b"%d" % sent)
+            world.links[1 + sent % 3].publishes.add(publisher, sent, b"\0\1q", b"h", b"%d" % sent)
         elif step == "close":
             close(world, if_empty=EmptyCheck.EXCEPT_UNACKED, node=1 + number % 3)
         elif step == "step":
@@ -165,9 +167,9 @@ def test_confirmed_messages_were_consumed_before_the_queue_closed(steps: list[st
             world.settle()
         elif step == "take":
             recipient = FakeConsumer(no_ack=True, prefetch=0)
-            world.links[3].attach(cast(Consumer, recipient), number, lambda in_use: None)
+            world.links[3].consumers.attach(cast(Consumer, recipient), number, lambda in_use: None)
             world.settle()
-            world.links[3].release(cast(Consumer, recipient))
+            world.links[3].consumers.release(cast(Consumer, recipient))
             consumer.received += recipient.received
         else:
             terms += 1

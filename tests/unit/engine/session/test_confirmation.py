@@ -20,7 +20,7 @@ def queue_with_leader() -> tuple[World, QueueLeader]:
     world = World()
     world.elect(1)
     for tag in (1, 2, 3):
-        world.links[1].add(Confirms(), tag, b"\0\1q", HEADER, b"body")
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", HEADER, b"body")
     world.settle()
     assert world.leader is not None
     return world, world.leader
@@ -78,7 +78,7 @@ def test_only_one_confirmation_entry_is_proposed() -> None:
 def test_any_committed_entry_confirms_leadership() -> None:
     world, leader = queue_with_leader()
     leader.pump(suspicion_count=1)
-    world.links[1].add(Confirms(), 4, b"\0\1q", HEADER, b"body")
+    world.links[1].publishes.add(Confirms(), 4, b"\0\1q", HEADER, b"body")
     world.links[1].flush()
     _, _, publish = world.wire.popleft()
     leader.receive(1, publish)
@@ -111,7 +111,7 @@ def test_idle_queue_proposes_no_confirmation_entry() -> None:
 def test_deliveries_wait_until_leadership_is_confirmed() -> None:
     world, leader = queue_with_leader()
     consumer = FakeConsumer(prefetch=1)
-    world.links[2].attach(cast(Consumer, consumer), 1, lambda in_use: None)
+    world.links[2].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     world.settle()
     assert consumer.held == [0]
     leader.receive(2, m.Credit(GROUP, 1, 1, 0))

@@ -12,7 +12,8 @@ from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.properties import EXPIRATION
 from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
-from brokers.engine.core.session.link import MAX_DELAYED_ACKS, QueueLink
+from brokers.engine.core.session.link import QueueLink
+from brokers.engine.core.session.link_settlements import MAX_DELAYED_ACKS
 from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
 from tests.unit.engine.session.test_session import FakeConsumer, World
 
@@ -28,17 +29,17 @@ class Scene:
         self.world.elect(1)
         self.world.settle()
         self.link = self.world.links[2]
-        self.link.configure(settings or QueueSettings())
+        self.link.settlements.configure(settings or QueueSettings())
         assert self.world.leader is not None
         self.world.leader.limits.configure(settings or QueueSettings())
-        self.link._schedule_acks = lambda link: None
+        self.link.settlements._schedule_acks = lambda link: None
         self.consumer = FakeConsumer(prefetch)
-        self.link.attach(cast(Consumer, self.consumer), 1, lambda in_use: None)
+        self.link.consumers.attach(cast(Consumer, self.consumer), 1, lambda in_use: None)
         self.publish(message_count)
 
     def publish(self, count: int, header: bytes = PLAIN_HEADER, node: int = 2) -> None:
         for _ in range(count):
-            self.world.links[node].add(None, 0, b"\0\1q", header, b"body")
+            self.world.links[node].publishes.add(None, 0, b"\0\1q", header, b"body")
         self.world.settle()
 
     def settle(self, outcome: Outcome = Outcome.ACK) -> None:
@@ -57,7 +58,7 @@ def test_acks_wait_for_the_tick_and_not_for_a_publish() -> None:
     scene.publish(1)
     assert scene.removed_count == 0
     assert scene.link.settling
-    scene.link.release_acks()
+    scene.link.settlements.release_acks()
     scene.world.settle()
     assert scene.removed_count == 2
     assert not scene.link.settling
@@ -96,9 +97,9 @@ def test_standby_consumer_gets_nothing_while_the_default_consumer_has_room() -> 
     scene = Scene(prefetch=2, message_count=1)
     scene.settle()
     standby = FakeConsumer(arguments={"x-priority": -1})
-    scene.link.attach(cast(Consumer, standby), 2, lambda in_use: None)
+    scene.link.consumers.attach(cast(Consumer, standby), 2, lambda in_use: None)
     scene.world.settle()
-    scene.link.configure(QueueSettings())
+    scene.link.settlements.configure(QueueSettings())
     for _ in range(2):
         scene.publish(2)
         assert not standby.received
@@ -118,9 +119,9 @@ def test_delayed_acks_are_bounded() -> None:
 @pytest.mark.parametrize(
     "action",
     [
-        lambda link, consumer: link.cancel(consumer),
-        lambda link, consumer: link.release(consumer),
-        lambda link, consumer: link.count_or_purge(False, lambda ready, consumers: None),
+        lambda link, consumer: link.consumers.cancel(consumer),
+        lambda link, consumer: link.consumers.release(consumer),
+        lambda link, consumer: link.requests.count_or_purge(False, lambda ready, consumers: None),
     ],
     ids=["cancel", "close", "count"],
 )

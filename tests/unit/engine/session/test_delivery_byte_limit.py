@@ -20,14 +20,14 @@ def world_with_messages(*sizes: int) -> World:
     world.elect(1)
     world.settle()
     for tag, size in enumerate(sizes, 1):
-        world.links[1].add(Confirms(), tag, b"\0\1q", b"h", bytes(size))
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", bytes(size))
     world.settle()
     return world
 
 
 def attach(world: World, node: int, prefetch: int = 0, number: int = 1) -> FakeConsumer:
     consumer = FakeConsumer(prefetch)
-    world.links[node].attach(cast(Consumer, consumer), number, lambda in_use: None)
+    world.links[node].consumers.attach(cast(Consumer, consumer), number, lambda in_use: None)
     return consumer
 
 
@@ -62,7 +62,7 @@ def test_congested_node_gets_no_deliveries_and_does_not_block_other_nodes(single
     world.settle()
     assert not congested.received
     assert len(other.received) == (0 if single else 10)
-    world.links[2].get(
+    world.links[2].consumers.get(
         cast(Consumer, FakeConsumer(handle=9)), True, lambda delivery, left: get_replies.append(left)
     )
     get_replies: list[int] = []

@@ -21,11 +21,11 @@ def world_after_flap(messages: int = 2) -> tuple[FlappingWorld, FakeConsumer, Fa
     world = FlappingWorld()
     world.elect(1)
     late, other = FakeConsumer(prefetch=messages), FakeConsumer(prefetch=messages)
-    world.links[2].attach(cast(Consumer, late), 1, lambda in_use: None)
+    world.links[2].consumers.attach(cast(Consumer, late), 1, lambda in_use: None)
     for tag in range(1, messages + 1):
-        world.links[1].add(Confirms(), tag, b"\0\1q", b"h", b"body")
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"body")
     world.settle()
-    world.links[3].attach(cast(Consumer, other), 2, lambda in_use: None)
+    world.links[3].consumers.attach(cast(Consumer, other), 2, lambda in_use: None)
     world.settle()
     world.flap(2)
     world.run_leader()
@@ -41,7 +41,7 @@ def test_late_settlements_restore_credit() -> None:
         consumer.held = []
         world.settle()
     for tag in range(3, 7):
-        world.links[1].add(Confirms(), tag, b"\0\1q", b"h", b"body")
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"body")
     world.settle()
     assert len(late.held) == len(other.held) == 2
 
@@ -51,7 +51,7 @@ def test_messages_redelivered_elsewhere_count_toward_a_new_prefetch_limit() -> N
     late.prefetch = 3
     world.links[2].limit(cast(Consumer, late))
     for tag in range(3, 9):
-        world.links[1].add(Confirms(), tag, b"\0\1q", b"h", b"body")
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"body")
     world.settle()
     assert len(late.held) == 3
 
@@ -70,14 +70,14 @@ def test_earlier_deliveries_are_marked_redelivered_after_an_aborted_transfer() -
     world = FlappingWorld()
     world.elect(1)
     lost_consumer, successor = FakeConsumer(), FakeConsumer()
-    world.links[2].attach(cast(Consumer, lost_consumer), 1, lambda in_use: None)
-    world.links[1].add(Confirms(), 1, b"\0\1q", b"h", b"body")
+    world.links[2].consumers.attach(cast(Consumer, lost_consumer), 1, lambda in_use: None)
+    world.links[1].publishes.add(Confirms(), 1, b"\0\1q", b"h", b"body")
     world.settle()
     world.abort_transfer()
     assert world.leader is not None
     world.leader.node_down(2)
     world.leader.out = [(node, message) for node, message in world.leader.out if node != 2]
-    world.links[3].attach(cast(Consumer, successor), 2, lambda in_use: None)
+    world.links[3].consumers.attach(cast(Consumer, successor), 2, lambda in_use: None)
     world.settle()
     assert [(p, redelivered) for p, redelivered, *_ in successor.received] == [(0, True)]
 
@@ -88,8 +88,8 @@ def test_leader_stops_waiting_for_a_node_after_giving_it_up() -> None:
     assert world.leader is not None
     consumer = FakeConsumer()
     world.wire = type(world.wire)(w for w in world.wire if w[1] != 2)
-    world.links[3].attach(cast(Consumer, consumer), 1, lambda in_use: None)
-    world.links[3].add(Confirms(), 1, b"\0\1q", b"h", b"body")
+    world.links[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
+    world.links[3].publishes.add(Confirms(), 1, b"\0\1q", b"h", b"body")
     world.leader.out = [(n, message) for n, message in world.leader.out if n != 2]
     world.settle()
     assert world.leader.awaited_nodes == {2}
@@ -112,11 +112,11 @@ def test_requests_sent_before_the_hello_are_ignored() -> None:
 
 def test_a_node_that_wrongly_considers_the_queue_crashed_returns_its_messages() -> None:
     world, late, other = world_after_flap()
-    world.links[3].release(cast(Consumer, other))
+    world.links[3].consumers.release(cast(Consumer, other))
     assert len(world.links[2].on_queue_closed(crashed=True)) == 1
     world.settle()
     assert not world.links[2].crashed
     successor = FakeConsumer(prefetch=2)
-    world.links[2].attach(cast(Consumer, successor), 3, lambda in_use: None)
+    world.links[2].consumers.attach(cast(Consumer, successor), 3, lambda in_use: None)
     world.settle()
     assert successor.held == late.held

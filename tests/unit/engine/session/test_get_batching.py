@@ -19,7 +19,7 @@ def get_and_ack(turns: SteppedQueue, number: int) -> None:
     [(delivery, _)] = replies
     assert delivery is not None
     holder = turns.holders[-1]
-    link.hold(holder)
+    link.consumers.hold(holder)
     link.settle(holder, (delivery[0],), Outcome.ACK)
     turns.deliver_to_link(turns.turn())
 

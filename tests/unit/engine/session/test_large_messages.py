@@ -16,7 +16,8 @@ from brokers.engine.core.raft.records import KIND_DATA, Entry
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.codec import decode, encode
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import PublishBacklog, QueueLink
+from brokers.engine.core.session.link import QueueLink
+from brokers.engine.core.session.link_publishes import PublishBacklog
 
 MEGABYTE = 1 << 20
 BODY = bytes(64 * MEGABYTE)
@@ -55,7 +56,7 @@ def test_large_message_is_copied_at_most_once_per_hop() -> None:
     link.leader = 1
     leader = QueueLeader(1, 1, QueueState(), [], lambda index: EntryMessages(payload))
     with assert_peak_memory_below(SLACK_BYTES):
-        link.add(None, 0, b"\x00\x01q", encode_header(BasicProperties(), len(BODY)), BODY)
+        link.publishes.add(None, 0, b"\x00\x01q", encode_header(BasicProperties(), len(BODY)), BODY)
     with assert_peak_memory_below(len(BODY) + SLACK_BYTES):
         leader.receive(2, decode(*transmit(encode(sent.pop()))))
         ((payload, _),) = leader.take_proposals(5)

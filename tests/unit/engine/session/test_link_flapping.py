@@ -58,14 +58,16 @@ class FlappingLinksMachine(RuleBasedStateMachine):
     def publish(self, node: int, count: int) -> None:
         for _ in range(count):
             self.sent[node] += 1
-            self.world.links[node].add(self.channels[node], self.sent[node], b"\0\1q", b"h", b"body")
+            self.world.links[node].publishes.add(
+                self.channels[node], self.sent[node], b"\0\1q", b"h", b"body"
+            )
 
     @rule(node=st.sampled_from(NODES), prefetch=st.integers(1, 4))
     def consume(self, node: int, prefetch: int) -> None:
         if node not in self.consumers:
             consumer = self.consumers[node] = FakeConsumer(prefetch)
             self.all_consumers.append(consumer)
-            self.world.links[node].attach(
+            self.world.links[node].consumers.attach(
                 cast(Consumer, consumer), len(self.all_consumers), lambda in_use: None
             )
 
@@ -82,7 +84,7 @@ class FlappingLinksMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def leave(self, data: st.DataObject) -> None:
         node = data.draw(st.sampled_from(sorted(self.consumers)))
-        self.world.links[node].release(cast(Consumer, self.consumers.pop(node)))
+        self.world.links[node].consumers.release(cast(Consumer, self.consumers.pop(node)))
 
     @rule()
     def one_step(self) -> None:

@@ -47,12 +47,14 @@ class Queue(World):
         self.settle()
 
     def publish(self, body: bytes = b"body") -> None:
-        self.links[1].add(Confirms(), 1, b"\0\1q", encode_header(BasicProperties(), len(body)), body)
+        self.links[1].publishes.add(
+            Confirms(), 1, b"\0\1q", encode_header(BasicProperties(), len(body)), body
+        )
         self.settle()
 
     def consume(self, node: int, *, exclusive: bool = False) -> RevocableConsumer:
         consumer = RevocableConsumer(exclusive=exclusive)
-        self.links[node].attach(
+        self.links[node].consumers.attach(
             cast(Consumer, consumer), 1, lambda in_use: setattr(consumer, "in_use", in_use)
         )
         self.settle()
@@ -92,7 +94,7 @@ def test_a_withdrawn_purge_is_not_sent_to_the_next_leader() -> None:
     queue = Queue()
     queue.publish()
     queue.cut(2)
-    assert not queue.links[2].withdraw(queue.links[2].count_or_purge(True, ignore))
+    assert not queue.links[2].requests.withdraw(queue.links[2].requests.count_or_purge(True, ignore))
     queue.heal(2)
     assert queue.state.messages == 1
 
@@ -101,7 +103,7 @@ def test_a_withdrawn_purge_is_not_sent_to_the_next_leader() -> None:
 def test_a_delayed_purge_removes_no_later_message(has_new_leader: bool) -> None:
     queue = Queue(QueueSettings(max_bytes=1000))
     queue.publish(b"old")
-    queue.links[2].count_or_purge(True, ignore)
+    queue.links[2].requests.count_or_purge(True, ignore)
     purge = queue.intercept(m.Query)
     queue.publish(b"newer")
     if has_new_leader:
@@ -115,10 +117,10 @@ def test_a_delayed_purge_removes_no_later_message(has_new_leader: bool) -> None:
 @pytest.mark.parametrize("is_withdrawn", [False, True])
 def test_a_delayed_delete_takes_effect_only_if_its_client_still_waits(is_withdrawn: bool) -> None:
     queue = Queue()
-    number = queue.links[2].close(True, EmptyCheck.NONE, ignore)
+    number = queue.links[2].requests.close(True, EmptyCheck.NONE, ignore)
     close = queue.intercept(m.Close)
     if is_withdrawn:
-        assert queue.links[2].withdraw(number)
+        assert queue.links[2].requests.withdraw(number)
         queue.wire.clear()
     queue.current.receive(2, close)
     queue.current.pump(PREPARE_TTL_MS + 1)
@@ -131,7 +133,7 @@ def test_answers_for_a_previous_process_are_not_sent_after_the_hello() -> None:
     turns = SteppedQueue()
     turns.publish(b"in flight")
     turns.leader.receive(2, m.Settle(turns.leader.group, 40, 1, Outcome.ACK, []))
-    turns.world.links[2].count_or_purge(False, ignore)
+    turns.world.links[2].requests.count_or_purge(False, ignore)
     turns.turn()
     turns.leader.start_session(2)
     assert [type(message) for message in turns.commit()] == [m.Hello]

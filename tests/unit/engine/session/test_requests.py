@@ -55,13 +55,15 @@ class SteppedQueue:
 
     def publish(self, body: bytes, priority: int | None = None) -> None:
         header = encode_header(BasicProperties(priority=priority), len(body))
-        self.world.links[2].add(Confirms(), 1, b"\0\1q", header, body)
+        self.world.links[2].publishes.add(Confirms(), 1, b"\0\1q", header, body)
 
     def get(self, number: int) -> list[tuple[Delivery | None, int]]:
         replies: list[tuple[Delivery | None, int]] = []
         holder = cast(Consumer, FakeConsumer(queue=self.world.links[2], handle=number))
         self.holders.append(holder)
-        self.world.links[2].get(holder, False, lambda delivery, ready: replies.append((delivery, ready)))
+        self.world.links[2].consumers.get(
+            holder, False, lambda delivery, ready: replies.append((delivery, ready))
+        )
         return replies
 
     def deliver_to_link(self, messages: list[m.Message]) -> None:
@@ -104,7 +106,9 @@ def test_a_count_waits_for_the_publish_before_it() -> None:
     queue = SteppedQueue()
     queue.publish(b"body")
     counted: list[tuple[int | None, int]] = []
-    queue.world.links[2].count_or_purge(False, lambda ready, consumers: counted.append((ready, consumers)))
+    queue.world.links[2].requests.count_or_purge(
+        False, lambda ready, consumers: counted.append((ready, consumers))
+    )
     queue.deliver_to_link(queue.turn())
     assert counted == []
     queue.deliver_to_link(queue.commit())
@@ -115,7 +119,7 @@ def test_purge_removes_an_earlier_uncommitted_publish() -> None:
     queue = SteppedQueue()
     queue.publish(b"body")
     purged: list[int | None] = []
-    queue.world.links[2].count_or_purge(True, lambda count, consumers: purged.append(count))
+    queue.world.links[2].requests.count_or_purge(True, lambda count, consumers: purged.append(count))
     for _ in range(4):
         queue.deliver_to_link(queue.commit())
     assert purged == [1]
@@ -126,8 +130,8 @@ def test_get_from_a_closed_channel_removes_no_message() -> None:
     queue = SteppedQueue()
     queue.publish(b"body")
     holder = cast(Consumer, FakeConsumer(handle=1))
-    queue.world.links[2].get(holder, False, lambda delivery, ready: None)
-    queue.world.links[2].release(holder)
+    queue.world.links[2].consumers.get(holder, False, lambda delivery, ready: None)
+    queue.world.links[2].consumers.release(holder)
     for _ in range(3):
         queue.deliver_to_link(queue.commit())
     assert queue.leader.dispatcher.ready == 1
@@ -206,17 +210,17 @@ class Getter:
     def get(self) -> None:
         def on_reply(delivery: Delivery | None, remaining: int) -> None:
             assert delivery is not None
-            self.link.hold(cast(Consumer, self.holder))
+            self.link.consumers.hold(cast(Consumer, self.holder))
             self.holder.deliver([delivery])
 
-        self.link.get(cast(Consumer, self.holder), False, on_reply)
+        self.link.consumers.get(cast(Consumer, self.holder), False, on_reply)
 
 
 def test_all_gets_of_a_channel_share_one_holder() -> None:
     world = World()
     world.elect(1)
     for tag in range(1, 6):
-        world.links[2].add(Confirms(), tag, b"\0\1q", b"h", b"x")
+        world.links[2].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"x")
     getter = Getter(world)
     for _ in range(3):
         getter.get()
@@ -229,18 +233,18 @@ def test_all_gets_of_a_channel_share_one_holder() -> None:
     assert [list(slot.unsettled.runs()) for slot in world.leader.dispatcher.attached.values()] == [[(0, 4)]]
     world.links[2].settle(cast(Consumer, getter.holder), [1], Outcome.ACK)
     world.settle()
-    world.links[2].release(cast(Consumer, getter.holder))
+    world.links[2].consumers.release(cast(Consumer, getter.holder))
     world.settle()
-    assert (world.leader.dispatcher.ready, world.links[2].holders) == (4, {})
+    assert (world.leader.dispatcher.ready, world.links[2].consumers.holders) == (4, {})
 
 
 def test_message_stays_in_the_queue_when_its_get_has_timed_out() -> None:
     world = World()
     world.elect(1)
-    world.links[2].add(Confirms(), 1, b"\0\1q", b"h", b"x")
+    world.links[2].publishes.add(Confirms(), 1, b"\0\1q", b"h", b"x")
     getter = Getter(world)
     getter.get()
-    getter.link.cancel_get(cast(Consumer, getter.holder))
+    getter.link.consumers.cancel_get(cast(Consumer, getter.holder))
     world.settle()
     assert world.leader is not None
     assert (getter.holder.held, world.leader.dispatcher.ready) == ([], 1)

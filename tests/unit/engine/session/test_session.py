@@ -21,7 +21,8 @@ from brokers.engine.core.queue.state import MAX_ORIGINS, QueueState
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.expiry_and_limits import NEVER
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import PublishBacklog, QueueLink
+from brokers.engine.core.session.link import QueueLink
+from brokers.engine.core.session.link_publishes import PublishBacklog
 
 GROUP = 7
 
@@ -181,7 +182,7 @@ class SessionMachine(RuleBasedStateMachine):
         for _ in range(count):
             self.sent[node] += 1
             body = f"{node}:{self.sent[node]}".encode()
-            self.world.links[node].add(self.channels[node], self.sent[node], b"\0\1q", b"h", body)
+            self.world.links[node].publishes.add(self.channels[node], self.sent[node], b"\0\1q", b"h", body)
 
     @rule(node=st.sampled_from((1, 2, 3)), prefetch=st.integers(0, 4))
     def consume(self, node: int, prefetch: int) -> None:
@@ -189,7 +190,9 @@ class SessionMachine(RuleBasedStateMachine):
             return
         self.last_consumer_id += 1
         consumer = self.consumers[node] = FakeConsumer(prefetch)
-        self.world.links[node].attach(cast(Consumer, consumer), self.last_consumer_id, lambda in_use: None)
+        self.world.links[node].consumers.attach(
+            cast(Consumer, consumer), self.last_consumer_id, lambda in_use: None
+        )
 
     @precondition(lambda self: self.consumers)
     @rule(data=st.data(), outcome=st.sampled_from((Outcome.ACK, Outcome.REQUEUE, Outcome.REJECT)))
@@ -207,7 +210,7 @@ class SessionMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def leave(self, data: st.DataObject) -> None:
         node = data.draw(st.sampled_from(sorted(self.consumers)))
-        self.world.links[node].release(cast(Consumer, self.consumers.pop(node)))
+        self.world.links[node].consumers.release(cast(Consumer, self.consumers.pop(node)))
 
     @rule()
     def one_step(self) -> None:
@@ -238,9 +241,9 @@ class SessionMachine(RuleBasedStateMachine):
             assert channel.confirmed_tags == list(range(1, self.sent[node] + 1))
         assert world.state.next_position == sum(self.sent.values())
         for node, consumer in list(self.consumers.items()):
-            world.links[node].release(cast(Consumer, consumer))
+            world.links[node].consumers.release(cast(Consumer, consumer))
         drain = FakeConsumer(prefetch=0)
-        world.links[3].attach(cast(Consumer, drain), 10_000, lambda in_use: None)
+        world.links[3].consumers.attach(cast(Consumer, drain), 10_000, lambda in_use: None)
         world.settle()
         remaining = {delivery[0] for delivery in drain.received}
         assert remaining == set(range(world.state.next_position)) - self.acked
@@ -260,8 +263,8 @@ def test_settlements_are_resent_after_a_leader_change() -> None:
     world = World()
     world.elect(1)
     channel, consumer = Confirms(), FakeConsumer()
-    world.links[2].add(channel, 1, b"\0\1q", b"h", b"body")
-    world.links[3].attach(cast(Consumer, consumer), 1, lambda in_use: None)
+    world.links[2].publishes.add(channel, 1, b"\0\1q", b"h", b"body")
+    world.links[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     world.settle()
     assert consumer.held == [0]
     consumer.held.clear()
@@ -280,10 +283,10 @@ def test_deliveries_stop_while_the_consumer_socket_is_congested(prefetch: int, c
     world.elect(1)
     consumer = FakeConsumer(prefetch)
     congested = True
-    world.links[2]._is_consumer_congested = lambda consumer: congested
-    world.links[2].attach(cast(Consumer, consumer), 1, lambda in_use: None)
+    world.links[2].consumers._is_congested = lambda consumer: congested
+    world.links[2].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     for tag in range(1, count + 1):
-        world.links[1].add(Confirms(), tag, b"\0\1q", b"h", b"b" * size)
+        world.links[1].publishes.add(Confirms(), tag, b"\0\1q", b"h", b"b" * size)
     world.settle()
     sent = len(consumer.received)
     assert 0 < sent < count
@@ -302,13 +305,13 @@ def test_exclusive_consumer_blocks_other_consumers() -> None:
     world.elect(1)
     answers: list[bool | None] = []
     first, second = FakeConsumer(exclusive=True), FakeConsumer()
-    world.links[1].attach(cast(Consumer, first), 1, answers.append)
+    world.links[1].consumers.attach(cast(Consumer, first), 1, answers.append)
     world.settle()
-    world.links[2].attach(cast(Consumer, second), 2, answers.append)
+    world.links[2].consumers.attach(cast(Consumer, second), 2, answers.append)
     world.settle()
     assert answers == [False, True]
-    world.links[1].release(cast(Consumer, first))
-    world.links[2].attach(cast(Consumer, second), 3, answers.append)
+    world.links[1].consumers.release(cast(Consumer, first))
+    world.links[2].consumers.attach(cast(Consumer, second), 3, answers.append)
     world.settle()
     assert answers == [False, True, False]
 
@@ -319,7 +322,7 @@ def test_publisher_can_resume_after_its_origin_was_evicted() -> None:
     world.settle()
 
     def publish(tag: int) -> None:
-        world.links[2].add(channel, tag, b"\0\1q", b"h", b"%d" % tag)
+        world.links[2].publishes.add(channel, tag, b"\0\1q", b"h", b"%d" % tag)
 
     publish(1)
     world.settle()

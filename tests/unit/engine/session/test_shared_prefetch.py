@@ -31,14 +31,14 @@ class Node(RecordingBroker):
     ) -> None:
         self.consumers.append(consumer)
         number = 1000 * id(self) + len(self.consumers)
-        self._links[method.queue].attach(consumer, number, lambda in_use: done(None))
+        self._links[method.queue].consumers.attach(consumer, number, lambda in_use: done(None))
 
     def cancel(self, consumer: Consumer) -> None:
-        cast(QueueLink, consumer.queue).cancel(consumer)
+        cast(QueueLink, consumer.queue).consumers.cancel(consumer)
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         for consumer in consumers:
-            cast(QueueLink, consumer.queue).release(consumer)
+            cast(QueueLink, consumer.queue).consumers.release(consumer)
 
 
 class Worker:
@@ -96,7 +96,7 @@ class Cluster:
     def publish(self, queue: str, count: int = 1) -> None:
         for _ in range(count):
             body = b"%d" % self.published[queue]
-            self.queues[queue].links[1].add(Confirms(), 1, route("", queue), b"\0" * 14, body)
+            self.queues[queue].links[1].publishes.add(Confirms(), 1, route("", queue), b"\0" * 14, body)
             self.published[queue] += 1
 
     def step(self, *names: str) -> bool:

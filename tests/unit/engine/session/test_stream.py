@@ -26,7 +26,7 @@ HEADER = encode_header(BasicProperties(headers={"own": 1}), 4)
 
 def publish(world: World, count: int) -> None:
     for n in range(count):
-        world.links[1].add(Confirms(), n + 1, b"\0\1q", HEADER, b"%04d" % n)
+        world.links[1].publishes.add(Confirms(), n + 1, b"\0\1q", HEADER, b"%04d" % n)
     world.settle()
 
 
@@ -36,7 +36,7 @@ def reader(offset: object, prefetch: int = 0) -> FakeConsumer:
 
 def attach(world: World, node: int, number: int, consumer: FakeConsumer) -> list[bool | None]:
     answers: list[bool | None] = []
-    world.links[node].attach(cast(Consumer, consumer), number, answers.append)
+    world.links[node].consumers.attach(cast(Consumer, consumer), number, answers.append)
     world.settle()
     return answers
 
@@ -54,7 +54,7 @@ def world() -> World:
     recipient = FakeConsumer(no_ack=True)
     attach(world, 1, 1, recipient)
     assert positions(recipient) == list(range(10))
-    world.links[1].release(cast(Consumer, recipient))
+    world.links[1].consumers.release(cast(Consumer, recipient))
     world.settle()
     assert world.state.messages == 0
     return world
@@ -127,7 +127,7 @@ def test_stream_filter_selects_matching_messages(world: World) -> None:
     for value in ("a", "c", "b", None):
         headers: dict[str, object] = {} if value is None else {"x-stream-filter-value": value}
         header = encode_header(BasicProperties(headers=headers), 4)
-        world.links[1].add(None, 0, b"\0\1q", header, b"body")
+        world.links[1].publishes.add(None, 0, b"\0\1q", header, b"body")
         world.settle()
     assert positions(narrow_reader) == [12]
     assert positions(wide_reader) == [10, 12, 13]

@@ -131,9 +131,9 @@ def test_new_leader_learns_scattered_unacked_messages_incrementally() -> None:
     world.settle()
     publisher = Confirms()
     for tag in range(2000):
-        world.links[2].add(publisher, tag, b"\0\1q", HEADER, b"x")
+        world.links[2].publishes.add(publisher, tag, b"\0\1q", HEADER, b"x")
     consumer = FakeConsumer(prefetch=2000)
-    world.links[3].attach(cast(Consumer, consumer), 1, lambda in_use: None)
+    world.links[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     world.settle()
     acked, consumer.held = consumer.held[::2], consumer.held[1::2]
     world.links[3].settle(cast(Consumer, consumer), acked, Outcome.ACK)
