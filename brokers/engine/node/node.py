@@ -674,7 +674,9 @@ class Node:
             ),
             NodeLogsApi(self.metadata, self.local, self.peers, self.calls),
             SurveyApi(self.metadata, router, self.calls, self.queues),
-            TailsApi(self.metadata, self.calls, self.queues, self.broker.invalidate_routes, self.clock.now),
+            TailsApi(
+                self.metadata, self.calls, self.queues, self.broker.router.invalidate_routes, self.clock.now
+            ),
             TrafficControlApi(self.metadata, router, self.scheduler, self.queues, self.view),
             TopologyApi(self.metadata, self.queues, self.calls),
             traffic,

@@ -121,14 +121,14 @@ def accept_header(connection: Connection, header: bytes) -> bool:
     """Validate a content header and its ``user_id``, and return whether the message is *special*.
 
     A special message has additional routes (CC, BCC) or needs its header rewritten (BCC, direct reply-to,
-    x-death); see ``port.Broker.resolve_special``. An ordinary header is cached on the connection, because
+    x-death); see ``port.Router.resolve_special``. An ordinary header is cached on the connection, because
     consecutive messages often share it. Raise ``AmqpError`` 502 or 406 if it is invalid.
     """
     check_header(header)
     flags = HEADER.unpack_from(header)[3]
     if flags & USER_ID:
         claimed, user = decode_properties(header).user_id, connection.user
-        if claimed != user and not connection.broker.may_impersonate(connection):
+        if claimed != user and not connection.broker.router.may_impersonate(connection):
             raise precondition_failed(
                 f"user_id property set to '{claimed}' but authenticated user was '{user}'"
             )

@@ -176,7 +176,7 @@ class Channel:
         target = self._resolve_target(message.route, message.header, message.is_special)
         self.connection.counts.publish += 1
         if self.tx is not None:
-            pinned = self.connection.broker.pin(target, message.header)
+            pinned = self.connection.broker.router.pin(target, message.header)
             held = HeldPublish(
                 message.route, message.header, message.body, message.mandatory, message.is_special, *pinned
             )
@@ -209,7 +209,7 @@ class Channel:
         May raise ``AmqpError``.
         """
         try:
-            return self.connection.broker.resolve_special(self, route, header)
+            return self.connection.broker.router.resolve_special(self, route, header)
         except AmqpError as exc:
             raise exc.during(*PUBLISH_IDS) from None
 
@@ -219,7 +219,7 @@ class Channel:
         May raise ``AmqpError``.
         """
         try:
-            return self.connection.broker.resolve(self, route)
+            return self.connection.broker.router.resolve(self, route)
         except AmqpError as exc:
             raise exc.during(*PUBLISH_IDS) from None
 

@@ -157,7 +157,9 @@ def _call_broker(channel: Channel, method: m.Method, nowait: bool) -> None:
                 channel.send(reply)
         channel.resume()
 
-    _call_with_reply(channel, done, lambda done: channel.connection.broker.call(channel, method, done))
+    _call_with_reply(
+        channel, done, lambda done: channel.connection.broker.topology.call(channel, method, done)
+    )
 
 
 def _call_with_reply(
@@ -217,14 +219,16 @@ def _consume(channel: Channel, method: m.BasicConsume) -> None:
 
     request = replace(method, queue=queue, consumer_tag=tag)
     _call_with_reply(
-        channel, done, lambda done: channel.connection.broker.consume(channel, consumer, request, done)
+        channel,
+        done,
+        lambda done: channel.connection.broker.subscriptions.consume(channel, consumer, request, done),
     )
 
 
 def _cancel(channel: Channel, method: m.BasicCancel) -> None:
     consumer = channel.consumers.get(method.consumer_tag)
     if consumer is not None:
-        channel.connection.broker.cancel(consumer)
+        channel.connection.broker.subscriptions.cancel(consumer)
         channel.remove_consumer(consumer)
     if method.nowait:
         return
@@ -264,7 +268,9 @@ def _get(channel: Channel, method: m.BasicGet) -> None:
         channel.resume()
 
     request = replace(method, queue=queue)
-    _call_with_reply(channel, done, lambda done: channel.connection.broker.get(channel, request, done))
+    _call_with_reply(
+        channel, done, lambda done: channel.connection.broker.subscriptions.get(channel, request, done)
+    )
 
 
 def _send_get_ok(channel: Channel, holder: Consumer, delivery: Delivery, ready: int) -> None:

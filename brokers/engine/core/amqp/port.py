@@ -44,43 +44,14 @@ class ClientObserver(Protocol):
     def consumer_stopped(self, consumer: Consumer) -> None: ...
 
 
-class Broker(Protocol):
-    """The services that a node provides to its AMQP connections."""
-
-    flow: PublishGate
-    memory: InputMemory
-    slice: TimeSlice
-
-    @property
-    def events(self) -> ClientObserver: ...
-
-    def server_properties(self) -> dict[str, object]: ...
-
-    def authenticate(
-        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
-    ) -> None:
-        """Check a password, and call ``done`` with None or with RabbitMQ's 403 ACCESS_REFUSED error.
-
-        If the password is an access token, the broker sets ``connection.token`` and ``connection.user`` from
-        it.
-        """
-
-    def update_secret(
-        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
-    ) -> None:
-        """Replace the connection's access token. Calls ``done`` with error 530 if the new one is refused."""
-
-    def admit_channel(self, connection: Connection) -> AmqpError | None:
-        """Return error 530 if the connection's user may not open another channel."""
+class Router(Protocol):
+    """Authorizes and routes publishes."""
 
     def may_impersonate(self, connection: Connection) -> bool:
         """Return whether the connection's user may name another user as the sender of a message.
 
         The broker resets ``connection.checked_header`` when the answer may have changed.
         """
-
-    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
-        """Open ``vhost``. Call ``done`` with None, or with 530 NOT_ALLOWED if it is missing or access is denied."""
 
     def resolve(self, channel: Channel, route: bytes) -> Target:
         """Return the destination queues of ``route``, an encoded exchange and routing key.
@@ -103,14 +74,19 @@ class Broker(Protocol):
         it holds. Raise ``AmqpError`` like ``Target.publish``.
         """
 
-    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
-        """Raise ``AmqpError`` if the permission for a transaction's message was revoked after its publish."""
+
+class Topology(Protocol):
+    """Declares, binds, purges and deletes exchanges and queues."""
 
     def call(self, channel: Channel, method: Method, done: ReplyCallback) -> None:
         """Execute a method of the ``exchange`` or ``queue`` class, and pass the reply to ``done``.
 
         The channel checks only the syntax. The broker checks names, permissions and equivalence.
         """
+
+
+class Subscriptions(Protocol):
+    """Starts and stops consumers."""
 
     def consume(
         self, channel: Channel, consumer: Consumer, method: BasicConsume, done: ReplyCallback
@@ -125,6 +101,51 @@ class Broker(Protocol):
 
         ``holder`` is a pseudo-consumer that holds all messages that the channel fetched from this queue.
         """
+
+
+class Broker(Protocol):
+    """The services that a node provides to its AMQP connections."""
+
+    flow: PublishGate
+    memory: InputMemory
+    slice: TimeSlice
+
+    @property
+    def events(self) -> ClientObserver: ...
+
+    @property
+    def router(self) -> Router: ...
+
+    @property
+    def topology(self) -> Topology: ...
+
+    @property
+    def subscriptions(self) -> Subscriptions: ...
+
+    def server_properties(self) -> dict[str, object]: ...
+
+    def authenticate(
+        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        """Check a password, and call ``done`` with None or with RabbitMQ's 403 ACCESS_REFUSED error.
+
+        If the password is an access token, the broker sets ``connection.token`` and ``connection.user`` from
+        it.
+        """
+
+    def update_secret(
+        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        """Replace the connection's access token. Calls ``done`` with error 530 if the new one is refused."""
+
+    def admit_channel(self, connection: Connection) -> AmqpError | None:
+        """Return error 530 if the connection's user may not open another channel."""
+
+    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
+        """Open ``vhost``. Call ``done`` with None, or with 530 NOT_ALLOWED if it is missing or access is denied."""
+
+    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
+        """Raise ``AmqpError`` if the permission for a transaction's message was revoked after its publish."""
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         """Remove a closing channel's consumers, including those for ``basic.get``, and requeue their messages."""

@@ -93,7 +93,9 @@ class Applier:
         self._lease.applying(snapshot.index)
         for event in self._metadata.restore(snapshot.state) if snapshot.state else ():
             if isinstance(event, events.QueueDeleted):
-                self._broker.close_owner(event.info)  # A snapshot does not say why a queue was deleted.
+                self._broker.topology.close_owner(
+                    event.info
+                )  # A snapshot does not say why a queue was deleted.
             self.on_event(event)
         self._snapshots.metadata_applied(snapshot.index)
         self._lease.applied()
@@ -107,7 +109,7 @@ class Applier:
                 self._lifecycle.queue_created(event.info)
         elif isinstance(event, events.QueueDeleted):
             if event.reason is events.Reason.NODE_GONE:
-                self._broker.close_owner(event.info)
+                self._broker.topology.close_owner(event.info)
             # One command can delete thousands of queues. No route leads to them any more, so the rest can wait.
             self._broker.slice.run(partial(self._lifecycle.queue_deleted, event.info, event.reason))
         elif isinstance(event, events.NodeChanged):

@@ -15,6 +15,8 @@ from typing import NamedTuple
 from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.lease import MAX_EFFECT_DELAY_S
+from brokers.engine.core.metadata.topology import QueueInfo
+from brokers.engine.core.session.link import QueueLink
 
 NO_LEADER_TIMEOUT_S = 15.0
 """How long a request waits for a queue or cluster that has no leader."""
@@ -44,6 +46,18 @@ class Dependency(NamedTuple):
 
     def awaiting_topology(self) -> Dependency:
         return self._replace(has_leader=lambda: False, needs_topology=True)
+
+
+CLUSTER = Dependency("the cluster", errors.internal_error, lambda: False)
+
+
+def queue_dependency(info: QueueInfo, link: QueueLink | None = None) -> Dependency:
+    name = f"queue '{info.name}' in vhost '{info.vhost}'"
+    return Dependency(name, errors.not_found, lambda: link is not None and link.leader is not None)
+
+
+def crashed_error(info: QueueInfo) -> AmqpError:
+    return errors.not_found(f"queue '{info.name}' in vhost '{info.vhost}' has crashed and failed to restart")
 
 
 Withdraw = Callable[[], float | None]
@@ -217,6 +231,41 @@ class Requests:
             request.last_sent_at is None or now >= request.last_sent_at + MAX_EFFECT_DELAY_S
         ):
             request.finish(request.failure)
+
+
+class PendingCleanups:
+    """Counts the unfinished cleanups of each connection.
+
+    A cleanup deletes the connection's exclusive queues, or an auto-delete queue that lost its last consumer.
+    The close-ok or cancel-ok waits for it, so that the client can reuse the queue names immediately.
+    """
+
+    def __init__(self, requests: Requests) -> None:
+        self._requests = requests
+        self._pending: dict[Hashable, int] = {}
+        self._waiting: dict[Hashable, list[Callable[[], None]]] = {}
+
+    def begin(self, connection: Hashable) -> Request:
+        """Delay the connection's next close-ok or cancel-ok until the returned request ends or times out."""
+        self._pending[connection] = self._pending.get(connection, 0) + 1
+
+        def finish(*answer: object) -> None:
+            remaining = self._pending[connection] = self._pending[connection] - 1
+            if not remaining:
+                del self._pending[connection]
+                for done in self._waiting.pop(connection, ()):
+                    done()
+
+        request = self._requests.start(finish)
+        request.wait_for(CLUSTER)
+        return request
+
+    def wait(self, connection: Hashable, done: Callable[[], None]) -> None:
+        """Call ``done`` when the connection has no unfinished cleanup, which may be immediately."""
+        if connection in self._pending:
+            self._waiting.setdefault(connection, []).append(done)
+        else:
+            done()
 
 
 def _timeout_reason(dependency: Dependency, waited_s: float, *, is_cut_off: bool) -> str:

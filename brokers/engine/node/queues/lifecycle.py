@@ -120,4 +120,4 @@ class QueueLifecycle:
         """Delete a queue from the metadata after its leader on this node has stopped accepting operations."""
         info = self._metadata.state.by_group.get(group)
         if info is not None:
-            self._broker.delete_closed(info, reason)
+            self._broker.topology.delete_closed(info, reason)

@@ -225,7 +225,7 @@ class RewritingTarget:
 
 
 def pin_target(target: Target, header: bytes) -> tuple[Target, int]:
-    """Complete the routing of one message. See ``port.Broker.pin``."""
+    """Complete the routing of one message. See ``port.Router.pin``."""
     if isinstance(target, RewritingTarget):
         return target.pin()
     if isinstance(target, ComputedTarget):

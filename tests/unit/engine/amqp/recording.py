@@ -78,6 +78,7 @@ class RecordingBroker:
         """Seconds of the time slice that each publish consumes."""
         self.slice = TimeSlice(lambda: self.time)
         self.events = IgnoredEvents()
+        self.router = self.topology = self.subscriptions = self
         self.calls: list[tuple[Any, ...]] = []
         self.queues: dict[str, RecordingQueue] = {}
         self.replies: dict[type[m.Method], m.Method | AmqpError | None] = {}

@@ -22,7 +22,7 @@ CHANNEL = "channel"
 
 
 class Waiting:
-    """One request that waits for a metadata command, as in ``NodeBroker``."""
+    """One request that waits for a metadata command, as in ``TopologyRequests``."""
 
     def __init__(self, *, has_leader: bool, is_nowait: bool = False) -> None:
         self.now = 0.0
