@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import count
 from typing import TYPE_CHECKING
 
-from brokers.engine.node.queues.targets import Gather
+from brokers.engine.node.queues.forwarder import Forwarder
 
 if TYPE_CHECKING:
     from brokers.engine.core.metadata.topology import QueueInfo
@@ -14,27 +13,26 @@ if TYPE_CHECKING:
 
 
 class ConfirmedPublisher:
-    """Publishes messages and tracks their confirms by *position*, which must increase with each message."""
+    """A ``Forwarder`` for coroutines. It tracks messages by *position*, which must increase with each message."""
 
     def __init__(self, queues: Queues) -> None:
         self.confirmed = 0
         """The number of messages that all their target queues have committed."""
         self.rejected: set[int] = set()
-        self.in_flight: dict[int, tuple[int, int]] = {}
+        self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=False)
+        self.in_flight = self._forwarder.in_flight
         """The position and size of each message that is neither confirmed nor rejected, by ascending tag."""
         self.in_flight_bytes = 0
         self.changed = asyncio.Event()
         self._queues = queues
-        self._gather = Gather(self)
-        self._tags = count(1)
 
     def publish(
         self, position: int, targets: tuple[QueueInfo, ...], route: bytes, header: bytes, body: bytes
     ) -> None:
-        tag, size = next(self._tags), len(header) + len(body)
-        self.in_flight[tag] = (position, size)
+        size = len(header) + len(body)
         self.in_flight_bytes += size
-        self._queues.publish(targets, self._gather, tag, route, header, body)
+        links = [self._queues.link(queue) for queue in targets]
+        self._forwarder.forward((position, size), links, route, header, body)
 
     async def wait(self) -> None:
         """Wait for the next confirm or rejection, or until ``changed`` is set."""
@@ -46,15 +44,14 @@ class ConfirmedPublisher:
         while self.in_flight:
             await self.wait()
 
-    def on_acked(self, first: int, last: int) -> None:
-        self.confirmed += last - first + 1
-        self._remove_in_flight(first, last)
+    def _on_confirmed(self, messages: list[tuple[int, int]]) -> None:
+        self.confirmed += len(messages)
+        self._on_answered(messages)
 
-    def on_nacked(self, first: int, last: int) -> None:
-        self.rejected.update(self.in_flight[tag][0] for tag in range(first, last + 1))
-        self._remove_in_flight(first, last)
+    def _on_rejected(self, messages: list[tuple[int, int]]) -> None:
+        self.rejected.update(position for position, _ in messages)
+        self._on_answered(messages)
 
-    def _remove_in_flight(self, first: int, last: int) -> None:
-        for tag in range(first, last + 1):
-            self.in_flight_bytes -= self.in_flight.pop(tag)[1]
+    def _on_answered(self, messages: list[tuple[int, int]]) -> None:
+        self.in_flight_bytes -= sum(size for _, size in messages)
         self.changed.set()

@@ -68,7 +68,7 @@ class QueueLink:
         self.send = send
         self._mark = mark
         self.publishes = LinkPublishes(self, origin, load)
-        self.settlements = LinkSettlements(self, schedule_acks)
+        self.settlements: LinkSettlements = LinkSettlements(self, schedule_acks)
         self.consumers = LinkConsumers(self, congested, identify, admit)
         self.requests = LinkRequests(self)
         # The link is its consumers' ``client.Queue``. Bound methods save a call for each ack.

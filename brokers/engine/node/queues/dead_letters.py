@@ -24,7 +24,7 @@ from brokers.engine.core.session.leader import QueueLeader
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.engine.node.queues.fences import Guard
-from brokers.engine.node.queues.targets import Gather
+from brokers.engine.node.queues.forwarder import Forwarder
 
 RETRY_DELAY_MS = 1_000
 """Delay before a rejected or unroutable dead letter is retried, if the queue's strategy requires a retry."""
@@ -102,19 +102,14 @@ class DeadLettering:
         if len(targets) < len(queues):
             self._report_cycle(info, dead_letter)
         publisher.retries_rejected = settings.keeps_unroutable
-        tag = publisher.next_tag(message.position)
-        if not targets:
-            if queues:
-                publisher.on_acked(tag, tag)
-            else:
-                publisher.on_nacked(tag, tag)
+        if not queues:
+            publisher.on_rejected([message.position])
             return
-        publisher.gather.expect(tag, len(targets))
-        for queue in targets:
-            link = self._link(queue)
-            publisher.links.add(link)
-            link.publishes.has_internal_messages = True
-            link.publishes.add(publisher.gather, tag, dead_letter.route, dead_letter.header, message.body)
+        links = [self._link(queue) for queue in targets]
+        publisher.links.update(links)
+        publisher.forwarder.forward(
+            message.position, links, dead_letter.route, dead_letter.header, message.body
+        )
 
     def _retain(
         self, publisher: DeadLetterPublisher, info: QueueInfo, message: DyingMessage, error: WorkLimitExceeded
@@ -159,7 +154,10 @@ class DeadLettering:
 
 
 class DeadLetterPublisher:
-    """Tracks the in-flight dead letters of one queue leader, and receives their publisher confirms."""
+    """Settles or retries the messages of one queue leader, according to the outcome of their dead letters.
+
+    A position of None stands for a publish that the queue rejected, and therefore does not store.
+    """
 
     def __init__(
         self, leader: QueueLeader, mark: Callable[[QueueLeader], None], guard: Callable[[int], Guard]
@@ -173,33 +171,25 @@ class DeadLetterPublisher:
         A crashed queue may recover, so its rejections are always retried.
         """
         self.has_reported_work_limit = False
-        self.gather = Gather(self)
+        self.forwarder = Forwarder(self.on_confirmed, self.on_rejected, frees_space=True)
         self._mark = mark
         self._guard = guard
-        self._tag = 0
-        self._in_flight: dict[int, int | None] = {}
 
-    def next_tag(self, position: int | None) -> int:
-        """Return a new publisher confirm tag for the dead letter of the message at ``position``."""
-        self._tag += 1
-        self._in_flight[self._tag] = position
-        return self._tag
-
-    def on_acked(self, first: int, last: int) -> None:
+    def on_confirmed(self, positions: list[int | None]) -> None:
         """Settle the messages whose dead letters are committed or have no target."""
         with self._guard(self.leader.group):
-            self.leader.limits.on_dead_lettered(self._pop_positions(first, last))
+            self.leader.limits.on_dead_lettered(_stored(positions))
         self._mark(self.leader)
 
-    def on_nacked(self, first: int, last: int) -> None:
-        """Retry or drop the dead letters that a target queue rejected."""
+    def on_rejected(self, positions: list[int | None]) -> None:
+        """Retry or drop the dead letters that are unroutable, or that a target queue rejected."""
         if not self.retries_rejected and not any(link.crashed for link in self.links):
-            self.on_acked(first, last)
+            self.on_confirmed(positions)
             return
         with self._guard(self.leader.group):
-            self.leader.limits.defer_dead_letters(self._pop_positions(first, last), RETRY_DELAY_MS)
+            self.leader.limits.defer_dead_letters(_stored(positions), RETRY_DELAY_MS)
         self._mark(self.leader)
 
-    def _pop_positions(self, first: int, last: int) -> list[int]:
-        positions = [self._in_flight.pop(tag) for tag in range(first, last + 1)]
-        return [position for position in positions if position is not None]
+
+def _stored(positions: list[int | None]) -> list[int]:
+    return [position for position in positions if position is not None]

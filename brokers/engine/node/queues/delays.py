@@ -42,9 +42,9 @@ from brokers.engine.management.redrive import (
 )
 from brokers.engine.node.cluster.rpc import DELAYED, LeaderApi, LeaderQueue, LeaderRouter, at_leader
 from brokers.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
+from brokers.engine.node.queues.forwarder import Forwarder
 from brokers.engine.node.queues.manager import Queues
 from brokers.engine.node.queues.replicas import QueueReplica
-from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
     from brokers.engine.node.scheduler import Scheduler
@@ -132,11 +132,9 @@ class Releaser:
         self._queues = queues
         self._schedule = Schedule()
         self._cursor = replica.state.settled.floor
-        self._pending: dict[int, int] = {}
-        """The positions that were published but are not yet committed by all target queues, by tag."""
         self._in_flight: set[int] = set()
-        self._tag = 0
-        self._gather = Gather(self)
+        """The positions that were published but are not yet committed by all target queues."""
+        self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=True)
         self._backoff = backoff
         self._paused_until = 0
 
@@ -155,7 +153,7 @@ class Releaser:
             if clock() > deadline:
                 return True
             self._scan()
-        while len(self._pending) < MAX_IN_FLIGHT and now >= self._paused_until:
+        while len(self._forwarder.in_flight) < MAX_IN_FLIGHT and now >= self._paused_until:
             position = self._schedule.pop_due(now)
             if position is None:
                 return False
@@ -230,13 +228,10 @@ class Releaser:
         if vhost is not None and self._info.name in vhost.exchanges:
             message_headers = MessageHeaders(properties, headers)
             targets = find_queues(vhost, self._info.name, key, lambda: message_headers, extra_keys)
-        self._tag += 1
-        self._pending[self._tag] = position
         self._in_flight.add(position)
-        if not targets:
-            self.on_acked(self._tag, self._tag)
-            return
-        self._queues.publish(targets, self._gather, self._tag, route, header, body, moving=True)
+        self._forwarder.forward(
+            position, [self._queues.link(queue) for queue in targets], route, header, body
+        )
 
     def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
         if not self._paused_until:
@@ -248,24 +243,19 @@ class Releaser:
         # Later than every message that is due by the end of the pause, so that retries cannot starve them.
         self._schedule.add(self._paused_until + OVER_BUDGET_RETRY_MS, position)
 
-    def on_acked(self, first: int, last: int) -> None:
+    def _on_confirmed(self, positions: list[int]) -> None:
         """Settle the messages that all target queues have committed."""
-        done = sorted(self._pop_positions(first, last))
-        if done and self._replica.leader is self.leader and self.leader is not None:
+        self._in_flight.difference_update(positions)
+        if self._replica.leader is self.leader and self.leader is not None:
             with self._queues.fences.guard(self._replica.group):
-                self.leader.remove_forwarded(to_runs(done))
+                self.leader.remove_forwarded(to_runs(sorted(positions)))
             self._queues.schedule_leader(self._replica)
 
-    def on_nacked(self, first: int, last: int) -> None:
+    def _on_rejected(self, positions: list[int]) -> None:
         """Schedule a retry for the messages that a full queue rejected."""
-        for position in self._pop_positions(first, last):
+        self._in_flight.difference_update(positions)
+        for position in positions:
             self._schedule.add(self._replica.clock() + RETRY_DELAY_MS, position)
-
-    def _pop_positions(self, first: int, last: int) -> list[int]:
-        tags = [tag for tag in range(first, last + 1) if tag in self._pending]
-        done = [self._pending.pop(tag) for tag in tags]
-        self._in_flight.difference_update(done)
-        return done
 
 
 class Delays:

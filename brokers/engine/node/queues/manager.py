@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from time import monotonic
@@ -44,7 +44,6 @@ from brokers.engine.node.queues.replicas import (
     QueueReplica,
     TransientReplica,
 )
-from brokers.engine.node.queues.targets import Gather
 
 if TYPE_CHECKING:
     from brokers.engine.core.lease import TopologyLease
@@ -197,27 +196,6 @@ class Queues:
             if leader is not None and (leader[0] == self._me or leader[0] in self._peers.links):
                 link.leader, link.term = leader
         return link
-
-    def publish(
-        self,
-        queues: Collection[QueueInfo],
-        gather: Gather,
-        tag: int,
-        route: bytes,
-        header: bytes,
-        body: bytes,
-        *,
-        moving: bool = False,
-    ) -> None:
-        """Publish a message to ``queues``, each of which confirms ``tag`` to ``gather``.
-
-        ``moving`` marks a message that is already stored in the broker (``LinkPublishes.has_internal_messages``).
-        """
-        gather.expect(tag, len(queues))
-        for queue in queues:
-            link = self.link(queue)
-            link.publishes.has_internal_messages |= moving
-            link.publishes.add(gather, tag, route, header, body)
 
     def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         # Without a lease, this node may have missed a revocation that was reported as done.

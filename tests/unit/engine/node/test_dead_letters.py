@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -49,7 +49,7 @@ def test_delayed_exchange_named_like_the_queue_is_not_a_cycle() -> None:
 
     def link(info: QueueInfo) -> QueueLink:
         reached.append(info.type)
-        return cast(QueueLink, Mock())
+        return cast(QueueLink, MagicMock())
 
     guard = Fences(1, lambda group, error: pytest.fail(repr(error))).guard
     DeadLettering(cluster.metadata, link, lambda leader: None, guard, ExchangeTaps()).send(leader)
