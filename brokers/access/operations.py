@@ -23,7 +23,7 @@ from brokers.operations.base import (
 )
 from brokers.operations.bulk import unknown_count_warnings
 from brokers.operations.parameters import Name, Names, NonNegativeInt, Parameters, Secret, VHostParameters
-from brokers.operations.readback import Settled, differences, format_value, still_exists
+from brokers.operations.readback import FinalProblem, differences, format_value, still_exists
 from brokers.utils.statistics import total
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
@@ -257,7 +257,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
     title = gettext_lazy("Set broker user")
     parameter_model = SetBrokerUserParameters
     target_template = "{user}"
-    settle_timeout_s = CLOSE_TIMEOUT_S
+    verify_timeout_s = CLOSE_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: SetBrokerUserParameters
@@ -310,7 +310,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
     ) -> Iterable[str]:
         yield from differences(params.user, find_user(cluster, params.user), result["settings"])
         if result["has_old_password"]:
-            yield Settled(_("The user %s still has the old password.") % params.user)
+            yield FinalProblem(_("The user %s still has the old password.") % params.user)
         yield from still_open_problems(cluster, params.user, result["connections"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
@@ -446,7 +446,7 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
 
     name: ClassVar[str] = "disable-broker-user"
     title = gettext_lazy("Disable broker user")
-    settle_timeout_s = CLOSE_TIMEOUT_S
+    verify_timeout_s = CLOSE_TIMEOUT_S
     parameter_model = UserParameters
     target_template = "{user}"
 
@@ -505,7 +505,7 @@ class SignOutBrokerUser(AccessOperation[UserParameters]):
     parameter_model = UserParameters
     target_template = "{user}"
     required_capability = "close_connection"
-    settle_timeout_s = CLOSE_TIMEOUT_S
+    verify_timeout_s = CLOSE_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
         user = require_user(cluster, params.user)

@@ -54,7 +54,7 @@ class CloseConnection(OperationType[CloseConnectionParameters]):
     target_template = "{connection}"
     irreversible = True
     required_capability = "close_connection"
-    settle_timeout_s = CLOSE_TIMEOUT_S
+    verify_timeout_s = CLOSE_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: CloseConnectionParameters

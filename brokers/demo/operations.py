@@ -47,7 +47,7 @@ class DemoOperation(OperationType[ClusterParameters]):
     parameter_model = ClusterParameters
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
 
 class StartDemo(DemoOperation):
@@ -178,7 +178,7 @@ class DeployBadRelease(OperationType[ClusterParameters]):
     parameter_model = ClusterParameters
     access = WRITES_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"
-    settle_timeout_s = BREAKER_TIMEOUT_S
+    verify_timeout_s = BREAKER_TIMEOUT_S
     success_message = gettext_noop("The bad release opened the circuit breaker of %(queue)s.")
 
     def plan(

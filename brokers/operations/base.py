@@ -152,7 +152,7 @@ class OperationType(ABC, Generic[P]):
     """Message shown on success, formatted with the result. Override ``summary`` for more complex messages."""
     can_be_partial: ClassVar[bool] = False
     """True if discrepancies from ``verify_result`` mean "partially completed" instead of "failed"."""
-    settle_timeout_s: ClassVar[float] = 0.0
+    verify_timeout_s: ClassVar[float] = 0.0
     """Time for which ``verify_result`` is retried, because a change can take a while to become visible."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -238,7 +238,7 @@ class AccessOperation(OperationType[P]):
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "administer"
     irreversible = True
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
 
 class QueueOperation(OperationType[AnyQueue]):

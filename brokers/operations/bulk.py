@@ -28,7 +28,7 @@ from brokers.operations.base import (
     Step,
 )
 from brokers.operations.parameters import Internal, Parameters, QueueKeys
-from brokers.operations.readback import Settled
+from brokers.operations.readback import FinalProblem
 from brokers.utils import plurals
 from brokers.utils.authorization import Access
 from brokers.utils.naming import queue_name
@@ -97,7 +97,7 @@ class BulkOperation(OperationType[Queues]):
     """
 
     access = WRITES_QUEUES
-    settle_timeout_s = STATISTICS_TIMEOUT_S
+    verify_timeout_s = STATISTICS_TIMEOUT_S
     progress_message: ClassVar[str | Promise]
     """Progress text, with %s for the queue name."""
 
@@ -154,7 +154,7 @@ class BulkOperation(OperationType[Queues]):
 
     def verify_result(self, cluster: Cluster, params: Queues, result: Mapping[str, Any]) -> Iterable[str]:
         for name, reason in result["failed"]:
-            yield Settled(f"{name}: {reason.rstrip('.')}.")
+            yield FinalProblem(f"{name}: {reason.rstrip('.')}.")
         with cluster.batch():
             problems = [self.problem(cluster, params, *entry) for entry in result["unconfirmed"]]
         yield from filter(None, problems)
@@ -171,7 +171,7 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
 
     public = False
     unit: ClassVar[str] = "queues"
-    settle_timeout_s = STATISTICS_TIMEOUT_S
+    verify_timeout_s = STATISTICS_TIMEOUT_S
 
     def __init__(self, inner: BulkOperation[Queues]) -> None:
         self.inner = inner

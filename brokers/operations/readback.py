@@ -13,7 +13,7 @@ METADATA_TIMEOUT_S: Final = 5.0
 """Time for a committed change to reach the node that the verification queries."""
 
 
-class Settled(Text):
+class FinalProblem(Text):
     """A final verification error, such as a rejected request. The verification is not retried for it."""
 
     def __new__(cls, text: str) -> Self:

@@ -12,7 +12,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.models import Operation
 from brokers.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.operations.parameters import P
-from brokers.operations.readback import Settled
+from brokers.operations.readback import FinalProblem
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import join_texts
 
@@ -52,13 +52,16 @@ def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapp
     started = time.monotonic()
     while True:
         try:
-            problems, timeout = list(kind.verify_result(cluster, params, result)), kind.settle_timeout_s
+            problems, timeout = list(kind.verify_result(cluster, params, result)), kind.verify_timeout_s
         except ClusterError as error:
             problems = [
                 _("The result could not be verified (%s). Check the cluster before retrying.") % error
             ]
             timeout = RETRY_TIMEOUT_S if isinstance(error, RETRYABLE_ERRORS) else 0.0
-        if all(isinstance(problem, Settled) for problem in problems) or time.monotonic() - started >= timeout:
+        if (
+            all(isinstance(problem, FinalProblem) for problem in problems)
+            or time.monotonic() - started >= timeout
+        ):
             return problems
         time.sleep(POLL_INTERVAL_S)
 

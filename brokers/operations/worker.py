@@ -1,7 +1,7 @@
 """Runs background operations, one process per operation, resuming from the last saved step.
 
 A process takes a lease on the operation and keeps renewing it. If the process dies, another resumes from the
-cursor when the lease expires, or immediately if it can detect the exit. Every write is fenced by the lease
+cursor when the lease expires, or immediately if it can detect the exit. Every write is conditional on the lease
 token, so a process that was presumed dead cannot write.
 """
 

@@ -64,7 +64,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
     title = gettext_lazy("Declare queue")
     access = WRITES_CLUSTER
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
     parameter_model = DeclareQueueParameters
 
     def extra_access(self, row: models.Cluster, params: DeclareQueueParameters) -> Iterator[Access]:

@@ -24,7 +24,7 @@ WORKER_GONE_TIMEOUT_S: Final = 20.0
 CALL_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.5
 _TAKEOVER_FILE: Final = "console-takeover"
-_FENCING_FILE: Final = "console-token"
+_CLAIM_FILE: Final = "console-token"
 
 
 class ConsoleElsewhere(Exception):
@@ -57,25 +57,25 @@ def cancel_takeover(home: Path) -> None:
 
 
 def ensure_token(home: Path) -> None:
-    """Give a console that starts before its claim a fencing token, which a claimed cluster refuses."""
-    if not (home / _FENCING_FILE).exists():
-        write_atomically(home / _FENCING_FILE, b"unclaimed")
+    """Give a console that starts before its claim a console token, which a claimed cluster refuses."""
+    if not (home / _CLAIM_FILE).exists():
+        write_atomically(home / _CLAIM_FILE, b"unclaimed")
 
 
 def remove_token(home: Path) -> None:
-    """Stop fencing this console, because it is not exclusive."""
-    (home / _FENCING_FILE).unlink(missing_ok=True)
+    """Remove the token of this console, because it is not exclusive."""
+    (home / _CLAIM_FILE).unlink(missing_ok=True)
 
 
 def with_token(home: Path, method: str, params: dict[str, Any]) -> dict[str, Any]:
-    """Return the parameters of a control call, with this console's fencing token if the call needs one."""
-    if method in READ_ONLY_METHODS or not (home / _FENCING_FILE).exists():
+    """Return the parameters of a control call, with this console's token if the call needs one."""
+    if method in READ_ONLY_METHODS or not (home / _CLAIM_FILE).exists():
         return params
-    return {**params, CONSOLE_TOKEN: (home / _FENCING_FILE).read_text(encoding="ascii")}
+    return {**params, CONSOLE_TOKEN: (home / _CLAIM_FILE).read_text(encoding="ascii")}
 
 
 def claim(home: Path, tasks_queue: str) -> None:
-    """Record that the console runs on this machine, with a new fencing token.
+    """Record that the console runs on this machine, with a new console token.
 
     Raises ``ConsoleElsewhere`` if it belongs to another machine, and ControlError if the cluster has no majority.
     """
@@ -92,7 +92,7 @@ def claim(home: Path, tasks_queue: str) -> None:
                 raise ConsoleElsewhere(host)
             time.sleep(_POLL_INTERVAL_S)
     token = secrets.token_hex(16)
-    write_atomically(home / _FENCING_FILE, token.encode())
+    write_atomically(home / _CLAIM_FILE, token.encode())
     _call_local_node(config, control, "set_console_host", {"host": config.host, "token": token})
 
 

@@ -7,7 +7,7 @@ again.
 First, all surviving nodes report their replicas, and the command lists the possible data loss. Nothing has
 changed yet.
 
-Second, each node stores the report, fences the lost nodes and restarts. The restart closes client
+Second, each node stores the report, excludes the lost nodes and restarts. The restart closes client
 connections, because their deliveries and pending confirms use positions and serial numbers that a shorter log
 will reuse.
 
@@ -200,7 +200,7 @@ class ForcedRecovery:
             )
             return
         try:
-            await self._fence_and_restart(responses, lost, report)
+            await self._exclude_and_restart(responses, lost, report)
             await self._force_recovery()
         except ControlError as error:
             raise RecoveryFailed(
@@ -322,7 +322,7 @@ class ForcedRecovery:
 
     # -- recovery
 
-    async def _fence_and_restart(
+    async def _exclude_and_restart(
         self, before: Responses, lost: Mapping[str, int], report: Mapping[str, Any]
     ) -> None:
         for name in self._surviving_nodes.values():

@@ -22,7 +22,7 @@ from brokers.engine.credentials import Credential, fingerprint
 from brokers.supervisor.forced_recovery import new_report
 
 STEP_TIMEOUT_S: Final = 30.0
-SETTLE_TIMEOUT_S: Final = 10.0
+RECONNECT_TIMEOUT_S: Final = 10.0
 """The time for a node to regain its majority after reconnecting to its peers, or to close revoked connections."""
 POLL_INTERVAL_S: Final = 0.1
 CREDENTIALS: Final = tuple(map(str, Credential))
@@ -122,7 +122,7 @@ class Rotator:
                 if _responds(old_client, name):
                     raise RotationFailed(f"{name} still accepts the old value")
         # This also shows that the attempts above did not fail because a node was down.
-        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        deadline = time.monotonic() + RECONNECT_TIMEOUT_S
         expected = {"accepted": fingerprints, "revoked_connections": 0}
         while behind := [name for name, status in self._step("status").items() if status != expected]:
             if time.monotonic() > deadline:
@@ -147,7 +147,7 @@ class Rotator:
         return {name: self._call(name, f"rotation_{step}", params) for name in self._nodes}
 
     def _call(self, name: str, method: str, params: dict[str, object]) -> Any:
-        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        deadline = time.monotonic() + RECONNECT_TIMEOUT_S
         while True:
             # The steps change the credentials of this client, too.
             control = ControlClient.from_config(ClusterConfig.load(self._config.home))

@@ -151,7 +151,7 @@ class DeclareExchange(OperationType[DeclareExchangeParameters]):
     parameter_model = DeclareExchangeParameters
     target_template = "{name}"
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: DeclareExchangeParameters) -> Iterator[Access]:
         if forwards_messages(params.arguments):
@@ -192,7 +192,7 @@ class DeleteExchange(OperationType[ExchangeParameters]):
     target_template = "{name}"
     irreversible = True
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ExchangeParameters
@@ -275,7 +275,7 @@ class Bind(OperationType[BindingParameters]):
     parameter_model = BindingParameters
     target_template = "{source} → {destination}"
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
@@ -308,7 +308,7 @@ class Unbind(OperationType[BindingParameters]):
     target_template = "{source} → {destination}"
     irreversible = True
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
@@ -359,7 +359,7 @@ class SetPolicy(OperationType[SetPolicyParameters]):
     parameter_model = SetPolicyParameters
     target_template = "{name}"
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SetPolicyParameters) -> Iterator[Access]:
         if forwards_messages(params.definition):
@@ -503,7 +503,7 @@ class DeletePolicy(OperationType[PolicyParameters]):
     target_template = "{name}"
     irreversible = True
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: PolicyParameters) -> Plan[PolicyParameters]:
         policies = cluster.topology().policies(params.vhost)
@@ -565,7 +565,7 @@ class ReleaseDelayed(
     access = WRITES_CLUSTER
     parameter_model = DelayedMessagesParameters
     can_be_partial = True
-    settle_timeout_s = 5.0
+    verify_timeout_s = 5.0
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters

@@ -59,7 +59,7 @@ class TrafficControlOperation(BulkOperation[Selection]):
     """An operation on the deliveries of queues that are listed or that match a pattern."""
 
     required_capability: ClassVar[Capability | None] = "control_traffic"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
 
 class PauseParameters(SelectionParameters):

@@ -2,7 +2,7 @@
 
 A row stores its holder's token (``lease``) and an expiry time (``leased_until``). The token identifies the
 process, so its exit is detected immediately. If that is not possible (another host or container, no
-``/proc``), the lease expires instead. Every write is conditional on the token, which fences a process that
+``/proc``), the lease expires instead. Every write is conditional on the token, which stops a process that
 was presumed dead.
 """
 

@@ -1,6 +1,6 @@
-"""Limits the number of unauthenticated connections. Every port of a node accepts connections through a ``Gate``.
+"""Limits the number of unauthenticated connections. Every port of a node has a ``ConnectionLimiter``.
 
-At the limit, the gate closes the oldest unauthenticated connection of the source address that has the most.
+At the limit, the limiter closes the oldest unauthenticated connection of the source address that has the most.
 Rejecting the new connection instead would let idle connections lock out all clients. This way, a flood displaces
 only its own connections.
 """
@@ -26,13 +26,13 @@ MAX_CLUSTER_HANDSHAKES: Final = 512
 
 
 class Admission:
-    """One connection's slot in the connection limits of a ``Gate``.
+    """One connection's slot in the connection limits of a ``ConnectionLimiter``.
 
     The connection's protocol object reports when it has authenticated and when it has closed.
     """
 
-    def __init__(self, gate: Gate, source: str, abort: Callable[[], object]) -> None:
-        self._gate = gate
+    def __init__(self, limiter: ConnectionLimiter, source: str, abort: Callable[[], object]) -> None:
+        self._limiter = limiter
         self.source = source
         self.abort = abort
         self.proxy_header: ProxyHeader | None = None
@@ -42,25 +42,25 @@ class Admission:
     def authenticated(self) -> None:
         if self.is_pending:
             self.is_pending = False
-            self._gate.remove_pending(self)
+            self._limiter.remove_pending(self)
 
     def closing(self) -> None:
         """Count a closing connection as unauthenticated, so that a slow close cannot hold a slot."""
         if self._is_open and not self.is_pending:
             self.is_pending = True
-            self._gate.add_pending(self)
+            self._limiter.add_pending(self)
 
     def release(self) -> None:
         if self._is_open:
             self._is_open = False
-            self._gate.open_count -= 1
+            self._limiter.open_count -= 1
             self.authenticated()
 
 
 ProtocolFactory = Callable[[Admission], asyncio.BaseProtocol]
 
 
-class Gate:
+class ConnectionLimiter:
     """Enforces the connection limits of one listening port.
 
     ``max_pending`` and ``max_per_source`` limit unauthenticated connections. ``max_open`` limits all connections.
@@ -81,7 +81,7 @@ class Gate:
         self._tls_handshakes: set[asyncio.Task[None]] = set()
 
     @classmethod
-    def for_cluster_port(cls) -> Gate:
+    def for_cluster_port(cls) -> ConnectionLimiter:
         """Return the connection limiter for the cluster port, sized to leave file descriptors for the log."""
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = MAX_CLUSTER_HANDSHAKES if descriptors < 0 else min(MAX_CLUSTER_HANDSHAKES, descriptors // 10)
@@ -195,15 +195,17 @@ class _AdmissionProtocol(asyncio.Protocol):
     With asyncio's own ``ssl`` option, connections in the TLS handshake could not be counted.
     """
 
-    def __init__(self, gate: Gate, factory: ProtocolFactory, tls: Callable[[], SSLContext] | None) -> None:
-        self._gate = gate
+    def __init__(
+        self, limiter: ConnectionLimiter, factory: ProtocolFactory, tls: Callable[[], SSLContext] | None
+    ) -> None:
+        self._limiter = limiter
         self._factory = factory
         self._tls = tls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")  # None if the client has reset the connection already.
-        admission = self._gate.admit(peer[0], transport.abort) if peer else None
+        admission = self._limiter.admit(peer[0], transport.abort) if peer else None
         if admission is None:
             transport.abort()
         elif self._tls is None:
@@ -218,5 +220,5 @@ class _AdmissionProtocol(asyncio.Protocol):
                 admission.release()
                 unauthenticated_log.error("Cannot accept a connection from %s: %s", admission.source, error)
             else:
-                self._gate.adopt(raw_socket, admission, self._factory, self._tls())
+                self._limiter.adopt(raw_socket, admission, self._factory, self._tls())
             transport.abort()

@@ -13,7 +13,7 @@ from typing import Any, cast
 from brokers.engine import machine_keys
 from brokers.engine.config import cluster_bind_addresses
 from brokers.engine.control import auth
-from brokers.engine.control.gate import Admission, Gate
+from brokers.engine.control.gate import Admission, ConnectionLimiter
 from brokers.engine.control.protocol import ControlError, auth_failed, decode
 from brokers.engine.safe_log import unauthenticated_log
 
@@ -37,7 +37,7 @@ async def listen(
         return _RoleSelector(acceptors, auth.Challenge(tuple(acceptors), hello()), admission)
 
     tls = None if links is None else lambda: links.server
-    return await Gate.for_cluster_port().listen(accept, cluster_bind_addresses(host), port, tls)
+    return await ConnectionLimiter.for_cluster_port().listen(accept, cluster_bind_addresses(host), port, tls)
 
 
 class _RoleSelector(asyncio.Protocol):

@@ -35,7 +35,7 @@ from brokers.engine.credentials import Keyring, attachment_key
 from brokers.engine.safe_log import unauthenticated_log
 
 MAX_CONNECTIONS: Final = 256
-"""Maximum number of authenticated connections. ``Gate`` limits the unauthenticated ones."""
+"""Maximum number of authenticated connections. ``ConnectionLimiter`` limits the unauthenticated ones."""
 MAX_CONCURRENT_CALLS: Final = 64
 """Per connection. Further requests are not read until a call completes."""
 KEEPALIVE_INTERVAL_S: Final = 2.0

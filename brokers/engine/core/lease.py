@@ -5,14 +5,14 @@ These are quorum leases (Moraru, Andersen and Kaminsky, SoCC 2014), so they surv
 - Every node asks its peers for a *grant* several times per ``LEASE_S``. A grant carries the metadata index that the
   grantor has applied. It counts from the moment the holder has applied that index until ``LEASE_S`` after the
   request was sent. A node with grants from a majority of the metadata voters holds the lease.
-- A topology change is acknowledged only after a *fence*: every node has either applied the change, or a majority of
-  the voters has applied it and reports that all earlier grants to that node have expired.
-- A node that applies a peer's command reports this to the peer unasked, which saves the fence a round trip.
+- A topology change is acknowledged only after a *barrier*: every node has either applied the change, or a majority
+  of the voters has applied it and reports that all earlier grants to that node have expired.
+- A node that applies a peer's command reports this to the peer unasked, which saves the barrier a round trip.
 
 The two majorities intersect, so a node that holds the lease has applied every acknowledged change. Nodes compare
 only durations, never clock readings. The argument assumes that their clocks run at about the same rate.
 
-A node whose metadata log has entries that stay uncommitted (*undecided*) issues *read grants* instead. Fences
+A node whose metadata log has entries that stay uncommitted (*undecided*) issues *read grants* instead. Barriers
 wait for them like for any other grant, so they prove the same. They permit deliveries but no routing, so
 consumers can drain queues while disks are stalled.
 
@@ -49,10 +49,10 @@ MAX_EFFECT_DELAY_S = MAX_TRANSIT_S + MAX_UNDECIDED_S + LEASE_S
 class FrameType(IntEnum):
     """The types of lease messages between nodes. Each has a sequence number or clock reading, and a log index."""
 
-    FENCE = 0
+    BARRIER = 0
     """Asks a peer to reply once it has applied a metadata log index. Carries the request number and that index."""
-    FENCED = 1
-    """Reports that the sender has applied a log index: the reply to ``FENCE``, or unasked with the number 0.
+    APPLIED = 1
+    """Reports that the sender has applied a log index: the reply to ``BARRIER``, or unasked with the number 0.
 
     Its trailer lists (node ID, seconds left) for each unexpired lease grant of the sender.
     """
@@ -85,18 +85,18 @@ class LogStatus(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Fence:
+class _Barrier:
     number: int
     index: int
     waiters: list[Callable[[], None]]
     is_requested: bool = False
-    """True once ``FENCE`` has been sent to the peers that had not reported ``index``."""
+    """True once ``BARRIER`` has been sent to the peers that had not reported ``index``."""
     expiries: dict[int, dict[int, float]] = field(default_factory=dict)
     """For each node that has applied ``index``: when the leases that it granted earlier expire, by node ID."""
 
 
 class TopologyLease:
-    """Holds this node's lease, grants leases to peers, and fences topology changes.
+    """Holds this node's lease, grants leases to peers, and runs the barriers of topology changes.
 
     ``send(node, frame)`` queues a frame for a peer. ``clock()`` returns seconds from a clock that keeps running
     while the machine is suspended. ``members()`` returns the IDs of all nodes of the cluster.
@@ -144,17 +144,17 @@ class TopologyLease:
         # A previous process of this node may have issued grants.
         self._unknown_grants_expire_at = clock() + LEASE_S * DRIFT_FACTOR
 
-        self._fence: _Fence | None = None
-        self._fence_count = 0
-        self._fenced = 0
+        self._barrier: _Barrier | None = None
+        self._barrier_count = 0
+        self._completed_index = 0
         self._last_addition = 0
         self._next_waiters: list[Callable[[], None]] = []
         self._reports: dict[int, tuple[int, dict[int, float]]] = {}
-        """The index and lease expiries of each peer's highest ``FENCED``, which can precede the fence."""
+        """The index and lease expiries of each peer's highest ``APPLIED``, which can precede the barrier."""
         self._submitters: set[int] = set()
         """Nodes whose commands are among the entries being applied."""
-        self._peer_fences: list[tuple[int, int, int]] = []
-        """(node, request number, log index) of each ``FENCE`` request that waits until this node applies the index.
+        self._peer_barriers: list[tuple[int, int, int]] = []
+        """(node, request number, log index) of each ``BARRIER`` that waits until this node applies the index.
         """
 
     # -- Holding the lease ----------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class TopologyLease:
         """Start to hold and grant leases.
 
         Call this after applying a command from this process. Until then, the applied index can be lower than one
-        that a previous process reported for a fence.
+        that a previous process reported for a barrier.
         """
         self._is_active = True
         self._renew_at = 0.0
@@ -219,13 +219,13 @@ class TopologyLease:
             self._renew_at = now + RENEW_INTERVAL_S
             for node in self._peers:
                 self._renew(node, now)
-            if self._is_active and self._fence is None and self._last_addition > self._fenced:
-                self._start_fence([])  # In the background, so that ``fence_additions`` rarely has to wait.
+            if self._is_active and self._barrier is None and self._last_addition > self._completed_index:
+                self._start_barrier([])  # In the background, so that ``await_additions`` rarely has to wait.
         self._update_expiry(now)
         # A peer that has skipped the command with a snapshot reports only when asked.
-        if self._fence is not None and not self._fence.is_requested:
-            self._request_reports(self._fence)
-        self._complete_fence(now)
+        if self._barrier is not None and not self._barrier.is_requested:
+            self._request_reports(self._barrier)
+        self._complete_barrier(now)
 
     def _check_log(self, now: float) -> None:
         status = self._log_status()
@@ -255,7 +255,7 @@ class TopologyLease:
         self._applied = index
 
     def note_submitter(self, node: int) -> None:
-        """Record that the entry being applied is a command of ``node``, which is about to fence it."""
+        """Record that the entry being applied is a command of ``node``, which will start a barrier for it."""
         self._submitters.add(node)
 
     def applied(self) -> None:
@@ -264,10 +264,10 @@ class TopologyLease:
         submitters, self._submitters = self._submitters, set()
         for node in submitters:
             if node in self._peers:
-                self._on_fence(node, 0, self._applied, now)
-        waiting, self._peer_fences = self._peer_fences, []
+                self._on_barrier(node, 0, self._applied, now)
+        waiting, self._peer_barriers = self._peer_barriers, []
         for node, number, index in waiting:
-            self._on_fence(node, number, index, now)
+            self._on_barrier(node, number, index, now)
         early, self._early_grants = self._early_grants, {}
         for node, (kind, index, expiry) in early.items():
             self._on_grant(node, kind, index, expiry, now)
@@ -276,8 +276,8 @@ class TopologyLease:
         self._peers[node] = None
         self.released.discard(node)
         self._renew(node, self._clock())
-        if self._fence is not None:
-            self._send_frame(node, FrameType.FENCE, self._fence.number, self._fence.index)
+        if self._barrier is not None:
+            self._send_frame(node, FrameType.BARRIER, self._barrier.number, self._barrier.index)
 
     def peer_down(self, node: int) -> None:
         """Forget a peer connection.
@@ -287,7 +287,7 @@ class TopologyLease:
         self._peers.pop(node, None)
         self._peer_clocks.pop(node, None)
         self._reports.pop(node, None)
-        self._peer_fences = [fence for fence in self._peer_fences if fence[0] != node]
+        self._peer_barriers = [barrier for barrier in self._peer_barriers if barrier[0] != node]
 
     def receive(self, node: int, frame: bytes) -> None:
         """Handle a lease message from a peer. Raise ``ValueError`` if it is malformed."""
@@ -295,15 +295,15 @@ class TopologyLease:
         try:
             code, number, index = _HEADER.unpack_from(frame)
             kind = FrameType(code)
-            fields = list((_OUTSTANDING if kind is FrameType.FENCED else _VOTER).iter_unpack(trailer))
+            fields = list((_OUTSTANDING if kind is FrameType.APPLIED else _VOTER).iter_unpack(trailer))
         except error as problem:
             raise ValueError(
                 f"malformed metadata lease message from a peer: unexpected size or type ({len(frame)} bytes)"
             ) from problem
-        if kind is FrameType.FENCE:
-            self._on_fence(node, number, index, now)
-        elif kind is FrameType.FENCED:
-            self._on_fenced(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
+        if kind is FrameType.BARRIER:
+            self._on_barrier(node, number, index, now)
+        elif kind is FrameType.APPLIED:
+            self._on_report(node, index, {holder: now + left * DRIFT_FACTOR for holder, left in fields}, now)
         elif kind is FrameType.RENEW:
             self._on_renew(node, number, index, tuple(voter for (voter,) in fields), now)
         elif kind in (FrameType.GRANT, FrameType.READ_GRANT):
@@ -322,7 +322,7 @@ class TopologyLease:
         if not self._is_active or voters != self.voters:
             return
         is_decided = now < self._decided_at + MAX_UNDECIDED_S
-        # A peer that has not applied the previous grant's index cannot use another one, which would delay fences.
+        # A peer that has not applied the previous grant's index cannot use another one, which would delay barriers.
         previous_index, _ = self._issued.get(node, (0, -inf))
         if applied >= previous_index:
             self._issued[node] = self._applied, now + LEASE_S * DRIFT_FACTOR
@@ -345,92 +345,92 @@ class TopologyLease:
         }
         return {node: expiry for node, expiry in expiries.items() if expiry > now}
 
-    # -- Fences ---------------------------------------------------------------------------------------
+    # -- Barriers -------------------------------------------------------------------------------------
 
     def note_addition(self) -> None:
         """Record that the entry being applied can give a message a new destination."""
         self._last_addition = self._applied
 
-    def fence(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:
+    def await_barrier(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:
         """Call ``done``, possibly at once, when every node with a lease has applied all that this node has.
 
         Without a majority, ``done`` is not called. ``is_own_command`` states that the entry being applied is a
         command of this node, so the peers report it unasked.
         """
-        self._fence_index(self._applied, done, expects_reports=is_own_command)
+        self._await_index(self._applied, done, expects_reports=is_own_command)
 
-    def fence_additions(self, done: Callable[[], None]) -> None:
+    def await_additions(self, done: Callable[[], None]) -> None:
         """Call ``done`` when every node with a lease knows the most recently added queue or binding.
 
         Use this before reporting that a queue or binding already exists: its creator may still be waiting.
         """
-        self._fence_index(self._last_addition, done)
+        self._await_index(self._last_addition, done)
 
-    def _fence_index(self, index: int, done: Callable[[], None], *, expects_reports: bool = False) -> None:
-        if index <= self._fenced:
+    def _await_index(self, index: int, done: Callable[[], None], *, expects_reports: bool = False) -> None:
+        if index <= self._completed_index:
             done()
-        elif self._fence is None:
-            self._start_fence([done], expects_reports=expects_reports)
-        elif index <= self._fence.index:
-            self._fence.waiters.append(done)
+        elif self._barrier is None:
+            self._start_barrier([done], expects_reports=expects_reports)
+        elif index <= self._barrier.index:
+            self._barrier.waiters.append(done)
         else:
             self._next_waiters.append(done)
 
-    def _start_fence(self, waiters: list[Callable[[], None]], *, expects_reports: bool = False) -> None:
+    def _start_barrier(self, waiters: list[Callable[[], None]], *, expects_reports: bool = False) -> None:
         now = self._clock()
-        self._fence_count += 1
-        self._fence = fence = _Fence(self._fence_count, self._applied, waiters)
-        fence.expiries[self._me] = self._outstanding_grants(now)
+        self._barrier_count += 1
+        self._barrier = barrier = _Barrier(self._barrier_count, self._applied, waiters)
+        barrier.expiries[self._me] = self._outstanding_grants(now)
         for node, (index, expiries) in self._reports.items():
-            if index >= fence.index:
-                fence.expiries[node] = expiries
+            if index >= barrier.index:
+                barrier.expiries[node] = expiries
         if not expects_reports:
-            self._request_reports(fence)
-        self._complete_fence(now)
+            self._request_reports(barrier)
+        self._complete_barrier(now)
 
-    def _request_reports(self, fence: _Fence) -> None:
-        fence.is_requested = True
+    def _request_reports(self, barrier: _Barrier) -> None:
+        barrier.is_requested = True
         for node in self._peers:
-            if node not in fence.expiries:
-                self._send_frame(node, FrameType.FENCE, fence.number, fence.index)
+            if node not in barrier.expiries:
+                self._send_frame(node, FrameType.BARRIER, barrier.number, barrier.index)
 
-    def _on_fenced(self, node: int, index: int, expiries: dict[int, float], now: float) -> None:
-        # A report serves every fence up to its index, whenever it was made: the sender's later grants count only
+    def _on_report(self, node: int, index: int, expiries: dict[int, float], now: float) -> None:
+        # A report serves every barrier up to its index, whenever it was made: the sender's later grants count only
         # once their holder has applied that index.
         if node not in self._reports or index >= self._reports[node][0]:
             self._reports[node] = index, expiries
-        if self._fence is not None and index >= self._fence.index:
-            self._fence.expiries.setdefault(node, expiries)
-            self._complete_fence(now)
+        if self._barrier is not None and index >= self._barrier.index:
+            self._barrier.expiries.setdefault(node, expiries)
+            self._complete_barrier(now)
 
-    def _on_fence(self, node: int, number: int, index: int, now: float) -> None:
+    def _on_barrier(self, node: int, number: int, index: int, now: float) -> None:
         if index > self._applied:
-            self._peer_fences.append((node, number, index))
+            self._peer_barriers.append((node, number, index))
             return
         grants = self._outstanding_grants(now)
         trailer = b"".join(_OUTSTANDING.pack(holder, expiry - now) for holder, expiry in grants.items())
-        self._send_frame(node, FrameType.FENCED, number, index, trailer)
+        self._send_frame(node, FrameType.APPLIED, number, index, trailer)
 
-    def _complete_fence(self, now: float) -> None:
-        fence = self._fence
-        if fence is None or not self._is_fenced(fence, now):
+    def _complete_barrier(self, now: float) -> None:
+        barrier = self._barrier
+        if barrier is None or not self._is_barrier_complete(barrier, now):
             return
-        self._fence, self._fenced = None, fence.index
+        self._barrier, self._completed_index = None, barrier.index
         if self._next_waiters:
             waiters, self._next_waiters = self._next_waiters, []
-            self._start_fence(waiters)
-        for done in fence.waiters:
+            self._start_barrier(waiters)
+        for done in barrier.waiters:
             done()
 
-    def _is_fenced(self, fence: _Fence, now: float) -> bool:
+    def _is_barrier_complete(self, barrier: _Barrier, now: float) -> bool:
         members = self._members()
         if self._me not in members:
             return True  # This node has been removed, and its peers no longer answer.
-        reports = [fence.expiries[voter] for voter in self.voters if voter in fence.expiries]
+        reports = [barrier.expiries[voter] for voter in self.voters if voter in barrier.expiries]
         return all(
             sum(report.get(node, -inf) <= now for report in reports) >= self._quorum
             for node in members
-            if node not in fence.expiries
+            if node not in barrier.expiries
         )
 
     # -- Freshness of requests ------------------------------------------------------------------------

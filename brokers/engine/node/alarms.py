@@ -17,7 +17,7 @@ from brokers.engine.node.cluster.peers import REPLY, Peers
 from brokers.engine.node.resource_limits import ResourceLimits
 
 if TYPE_CHECKING:
-    from brokers.engine.core.amqp.limits import InputMemory, PublishGate
+    from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl
     from brokers.engine.core.lease import TopologyLease
     from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.cluster.replication import Replication
@@ -80,7 +80,7 @@ class Alarms:
         replication: Replication,
         lease: TopologyLease,
         queues: Queues,
-        flow: PublishGate,
+        flow: PublishFlowControl,
         input_memory: InputMemory,
         *,
         max_message_size: int,

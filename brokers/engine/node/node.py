@@ -16,7 +16,7 @@ from functools import partial
 from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.server import ControlServer
 from brokers.engine.core.amqp.connection import Connection
-from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
+from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
 from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.metadata.placement import SlowDiskDetector
@@ -216,7 +216,7 @@ class Node:
         connections: dict[Connection, str] = {}
         time_slice, flow, input_memory = (
             TimeSlice(time.monotonic),
-            PublishGate(self.lease.is_valid),
+            PublishFlowControl(self.lease.is_valid),
             InputMemory(),
         )
         revocation = Revocation(self.metadata, time_slice, lambda connection: connections.get(connection, ""))

@@ -1,7 +1,7 @@
 """Forwards requests and WebSockets from the management port to the console.
 
 Each direction holds one chunk at a time, so a slow receiver slows down the sender. Proxied connections count as
-unauthenticated in the port's ``Gate``, which limits their number and keeps them from displacing API requests.
+unauthenticated in the port's ``ConnectionLimiter``, which keeps them from displacing API requests.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ class _Tunnel:
 
 
 class HttpConnection(H11Protocol):
-    """A connection with deadlines. Its gate counts it as authenticated only during an authenticated request."""
+    """A connection with deadlines. Its limiter counts it as authenticated only during an authenticated request."""
 
     def __init__(self, config: uvicorn.Config, state: ServerState, admission: Admission) -> None:
         super().__init__(config, state, {CONNECTION: self, ON_AUTHENTICATED: self._on_authenticated})

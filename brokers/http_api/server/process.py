@@ -17,7 +17,7 @@ from uvicorn.server import ServerState
 from brokers.engine.config import ClusterConfig, ConfigError
 from brokers.engine.control import overview_rows
 from brokers.engine.control.client import ControlClient, cached_client, describe_error
-from brokers.engine.control.gate import Gate
+from brokers.engine.control.gate import ConnectionLimiter
 from brokers.engine.control.protocol import unavailable
 from brokers.engine.node.listeners.tls import TlsCertificates
 from brokers.http_api.asgi import ManagementApp
@@ -53,7 +53,9 @@ class HttpServer:
         self._settings = settings
         self._console = console
         self._tls = None if settings.tls is None else TlsCertificates(settings.tls)
-        self._gate = Gate("HTTP", MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED // 2, MAX_CONNECTIONS)
+        self._limiter = ConnectionLimiter(
+            "HTTP", MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED // 2, MAX_CONNECTIONS
+        )
         self._state = ServerState()
         self._apps: dict[str, _NodeApps] = {}
         self._servers: dict[Listener, asyncio.Server] = {}
@@ -128,7 +130,7 @@ class HttpServer:
         config = apps.metrics if listener.service is Service.PROMETHEUS else apps.management
         tls = self._tls.context if self._tls is not None and listener.service is Service.HTTPS else None
         factory = partial(HttpConnection, config, self._state)
-        self._servers[listener] = await self._gate.listen(factory, listener.host, listener.port, tls)
+        self._servers[listener] = await self._limiter.listen(factory, listener.host, listener.port, tls)
         _log.info("opened %s on %s, port %d", listener.purpose, listener.host, listener.port)
 
     def _report(self, levels_by_problem: dict[str, int]) -> None:

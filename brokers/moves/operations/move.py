@@ -84,7 +84,7 @@ class Move(MessageTransfer[AnyMove]):
 
     unit = ""
     runs_on_cluster = True
-    settle_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
+    verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
 
     def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
         ShovelLink.from_params(cluster, job.params).close()

@@ -46,7 +46,7 @@ class ScanDisk(OperationType[NodeParameters]):
     parameter_model = NodeParameters
     target_template = "{node}"
     success_message = gettext_noop("Started the disk scan of %(node)s. The Nodes page shows its progress.")
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
         if not require_node(cluster.snapshot(), params.node).running:
@@ -94,7 +94,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
     required_capability = "repair_disk"
     parameter_model = SalvageParameters
     irreversible = True
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SalvageParameters) -> Iterator[Access]:
         if params.delayed:  # A role for some queues does not cover an exchange that has the same name.

@@ -62,7 +62,7 @@ class Failover(QueueOperation[FailoverParameters]):
     title = gettext_lazy("Failover")
     access = WRITES_QUEUES
     parameter_model = FailoverParameters
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: FailoverParameters
@@ -204,7 +204,7 @@ class Rebalance(BackgroundOperation[Parameters]):
     required_capability = "rebalance"
     parameter_model = Parameters
     unit: ClassVar[str] = "leaderships"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         balance = cluster.node_control().balance()
@@ -278,7 +278,7 @@ class SetAutoRebalance(OperationType[AutoRebalanceParameters]):
     access = WRITES_CLUSTER
     required_capability = "automatic_balance"
     parameter_model = AutoRebalanceParameters
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: AutoRebalanceParameters

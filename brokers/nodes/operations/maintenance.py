@@ -65,7 +65,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     required_capability = "drain"
     parameter_model = DrainNodeParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
 
     def plan(
@@ -143,7 +143,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
     required_capability = "drain"
     parameter_model = NodeParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
         name = params.node
@@ -301,7 +301,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
     irreversible = True
     unit: ClassVar[str] = ""
 
@@ -406,7 +406,7 @@ class KillNode(OperationType[NodeProcessParameters]):
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
     irreversible = True
 
     def plan(

@@ -70,7 +70,7 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
     required_capability = "change_replicas"
     parameter_model = ChangeReplicasParameters
     unit: ClassVar[str] = ""
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def is_destructive(self, params: ChangeReplicasParameters) -> bool:
         """Return whether a replica is removed without a replacement."""
@@ -259,7 +259,7 @@ class AddNode(BackgroundOperation[MembershipParameters]):
     required_capability = "add_local_node"
     parameter_model = MembershipParameters
     unit: ClassVar[str] = ""
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: MembershipParameters
@@ -333,7 +333,7 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     target_template = "{node}"
     irreversible = True
     unit: ClassVar[str] = "queues"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
         snapshot, name = cluster.snapshot(), params.node
@@ -607,7 +607,7 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
     required_capability = "change_replicas"
     parameter_model = Parameters
     unit: ClassVar[str] = "queues"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         snapshot = cluster.snapshot()
@@ -693,7 +693,7 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
     irreversible = True
     required_capability = "change_nodes"
     unit: ClassVar[str] = "queues"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: MembershipParameters

@@ -60,7 +60,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
     unit: ClassVar[str] = ""
     runs_on_cluster = True  # a drained machine stays drained until it is returned to service
     has_instructions = True
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: UpgradeParameters

@@ -28,7 +28,7 @@ Verifier = Callable[[], Iterable[str]]
 @pytest.fixture
 def verify_with(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Verifier], None]:
     """Return a function that replaces the verification of the ``failover`` operation."""
-    monkeypatch.setattr(Failover, "settle_timeout_s", 0.0)
+    monkeypatch.setattr(Failover, "verify_timeout_s", 0.0)
     monkeypatch.setattr(verification, "POLL_INTERVAL_S", 0.0)
     return lambda verifier: monkeypatch.setattr(Failover, "verify_result", lambda *args: verifier())
 
@@ -82,7 +82,7 @@ def test_verification_is_repeated_until_the_outcome_appears(
 ) -> None:
     results = iter([PROBLEMS, PROBLEMS, []])
     verify_with(lambda: next(results))
-    monkeypatch.setattr(Failover, "settle_timeout_s", 3600.0)
+    monkeypatch.setattr(Failover, "verify_timeout_s", 3600.0)
     assert fail_over(row).state == Operation.State.DONE
 
 

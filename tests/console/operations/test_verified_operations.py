@@ -99,7 +99,7 @@ IGNORED_WRITES: Final[list[tuple[str, dict[str, Any], str, object]]] = [
 def _broker(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give every operation something to change, and no time to wait for it."""
     for kind in OPERATION_TYPES.values():
-        monkeypatch.setattr(type(kind), "settle_timeout_s", 0.0)
+        monkeypatch.setattr(type(kind), "verify_timeout_s", 0.0)
     monkeypatch.setattr(cluster_checks, "STALL_TIMEOUT_S", 0.0)
     monkeypatch.setattr(maintenance, "RESTART_TIMEOUT_S", 0.0)
     monkeypatch.setattr(leadership, "MAX_IDLE_ROUNDS", 1)

@@ -15,7 +15,7 @@ import uvloop
 from uvicorn.server import ServerState
 
 from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.control.gate import Gate
+from brokers.engine.control.gate import ConnectionLimiter
 from brokers.http_api.asgi import ManagementApp
 from brokers.http_api.console import proxy, signature
 from brokers.http_api.console.upstream import ConsoleAddress
@@ -69,7 +69,7 @@ async def management_port(
     )
     app, state = ManagementApp(cast(Gateway, None), prefix, console=target), ServerState()
     factory = partial(connection.HttpConnection, connection.server_config(app), state)
-    server = await Gate("HTTP", 20, 20).listen(factory, "127.0.0.1", 0)
+    server = await ConnectionLimiter("HTTP", 20, 20).listen(factory, "127.0.0.1", 0)
     try:
         yield Port(server.sockets[0].getsockname(), console, accepted, writers)
     finally:

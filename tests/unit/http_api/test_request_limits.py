@@ -12,7 +12,7 @@ import httpx
 import pytest
 from uvicorn.server import ServerState
 
-from brokers.engine.control.gate import Gate
+from brokers.engine.control.gate import ConnectionLimiter
 from brokers.engine.control.protocol import access_refused
 from brokers.http_api import dispatch, login_queue
 from brokers.http_api.asgi import ManagementApp
@@ -107,12 +107,17 @@ def test_client_that_does_not_finish_its_headers_is_disconnected(monkeypatch: py
     monkeypatch.setattr(connection, "FIRST_REQUEST_TIMEOUT_S", 0.05)
 
     async def scenario() -> None:
-        config, gate = connection.server_config(ManagementApp(cast(Gateway, StubNode()))), Gate("HTTP", 2, 2)
-        server = await gate.listen(partial(connection.HttpConnection, config, ServerState()), "127.0.0.1", 0)
+        config, limiter = (
+            connection.server_config(ManagementApp(cast(Gateway, StubNode()))),
+            ConnectionLimiter("HTTP", 2, 2),
+        )
+        server = await limiter.listen(
+            partial(connection.HttpConnection, config, ServerState()), "127.0.0.1", 0
+        )
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         writer.write(b"GET / HTTP/1.1\r\n")
         assert await asyncio.wait_for(reader.read(), WAIT_TIMEOUT_S) == b""
-        assert gate.open_count == 0
+        assert limiter.open_count == 0
         writer.close()
         server.close()
 

@@ -454,7 +454,7 @@ class Channel:
             consumer.has_started = True
             self.connection.broker.events.consumer_started(consumer)
         consumer.is_active = not self.connection.is_close_pending
-        consumer.is_gated = self.shared_prefetch.needs_gating(consumer)
+        consumer.needs_delivery_check = self.shared_prefetch.needs_delivery_check(consumer)
         if consumer.buffered:
             buffered, consumer.buffered = consumer.buffered, []
             consumer.deliver(buffered)
@@ -478,7 +478,7 @@ class Channel:
         if consumer.has_started:
             self.connection.broker.events.consumer_stopped(consumer)
         consumer.is_active = False
-        consumer.is_gated = True
+        consumer.needs_delivery_check = True
         self.shared_prefetch.remove(consumer)
 
     def set_prefetch(self, limit: int) -> None:
@@ -501,7 +501,7 @@ class Channel:
 
     def _apply_prefetch(self) -> None:
         for consumer in self.consumers.values():
-            consumer.is_gated = self.shared_prefetch.needs_gating(consumer)
+            consumer.needs_delivery_check = self.shared_prefetch.needs_delivery_check(consumer)
             prefetch = self.shared_prefetch.effective_prefetch(consumer)
             if prefetch != consumer.prefetch:
                 consumer.prefetch = prefetch
@@ -509,7 +509,7 @@ class Channel:
                     consumer.queue.limit(consumer)
         self.shared_prefetch.refill()
 
-    def deliver_gated(self, consumer: Consumer, batch: Sequence[Delivery]) -> None:
+    def deliver_checked(self, consumer: Consumer, batch: Sequence[Delivery]) -> None:
         """Send, buffer or requeue deliveries for a consumer that is inactive or under a global prefetch."""
         if self.state is not ChannelState.OPEN:
             # the broker has already requeued this consumer's messages, including those in flight

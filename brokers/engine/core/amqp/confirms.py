@@ -20,51 +20,51 @@ _ACK, _NACK = 80, 120
 class Confirms:
     """The publish sequence of one channel in confirm mode."""
 
-    __slots__ = ("_channel", "_head", "_settled", "published")
+    __slots__ = ("_answered", "_channel", "_head", "published")
 
     def __init__(self, channel: int) -> None:
         self.published = 0
         """The last publish sequence number issued. Numbers start at 1."""
         self._channel = channel
         self._head = 1
-        self._settled: dict[int, int] = {}
+        self._answered: dict[int, int] = {}
 
     @property
     def outstanding(self) -> int:
         """The number of unconfirmed messages."""
-        settled = sum(last - first + 1 for first, last in self._settled.items())
-        return self.published - self._head + 1 - settled
+        answered = sum(last - first + 1 for first, last in self._answered.items())
+        return self.published - self._head + 1 - answered
 
     def encode_acks(self, first: int, last: int) -> bytes:
-        """Mark messages ``first`` to ``last`` as settled and return their ``basic.ack`` frames."""
-        if first == self._head and not self._settled:  # Confirms are usually in order.
+        """Mark messages ``first`` to ``last`` as answered and return their ``basic.ack`` frames."""
+        if first == self._head and not self._answered:  # Confirms are usually in order.
             self._head = last + 1
             return _FRAME.pack(
                 FRAME_METHOD, self._channel, 13, CLASS_BASIC, _ACK, last, last > first, FRAME_END
             )
-        return self._frames(_ACK, self._settle(first, last))
+        return self._frames(_ACK, self._record(first, last))
 
     def encode_nacks(self, first: int, last: int) -> bytes:
-        """Mark messages ``first`` to ``last`` as settled and return their ``basic.nack`` frames."""
-        return self._frames(_NACK, self._settle(first, last))
+        """Mark messages ``first`` to ``last`` as answered and return their ``basic.nack`` frames."""
+        return self._frames(_NACK, self._record(first, last))
 
-    def _settle(self, first: int, last: int) -> Sequence[tuple[int, bool]]:
+    def _record(self, first: int, last: int) -> Sequence[tuple[int, bool]]:
         """Record the range and return (delivery tag, multiple) for each method to send."""
         head = self._head
         if first > head:
-            self._settled[first] = last
+            self._answered[first] = last
             return [(tag, False) for tag in range(first, last + 1)]
         next_tag = last + 1
-        while next_tag in self._settled:
-            next_tag = self._settled.pop(next_tag) + 1
+        while next_tag in self._answered:
+            next_tag = self._answered.pop(next_tag) + 1
         self._head = next_tag
         return ((last, last > head),)
 
-    def _frames(self, method_id: int, settled: Sequence[tuple[int, bool]]) -> bytes:
+    def _frames(self, method_id: int, answered: Sequence[tuple[int, bool]]) -> bytes:
         pack, channel = _FRAME.pack, self._channel
         return b"".join(
             [
                 pack(FRAME_METHOD, channel, 13, CLASS_BASIC, method_id, tag, multiple, FRAME_END)
-                for tag, multiple in settled
+                for tag, multiple in answered
             ]
         )

@@ -143,7 +143,7 @@ class Connection:
         self.is_stalled = False
         """Whether input processing is waiting for a broker reply, for ``unblock`` or for the next time slice."""
         self.is_blocked = False
-        """Whether the client published while the node was blocking publishes (see ``PublishGate``)."""
+        """Whether the client published while the node was blocking publishes (see ``PublishFlowControl``)."""
         self.is_throttled = False
         """True if the socket is not read because the client has published to a congested queue."""
         self.queue_alarm = ""
@@ -302,7 +302,7 @@ class Connection:
         """Hold back deliveries until the connection is released, which returns them to their queues as unsent."""
         for channel in self.channels.values():
             for consumer in channel.consumers.values():
-                consumer.is_active, consumer.is_gated = False, True
+                consumer.is_active, consumer.needs_delivery_check = False, True
 
     def on_internal_error(self, error: Exception) -> None:
         """Report an internal error and close this connection, so that other clients are not affected."""

@@ -56,7 +56,7 @@ class Consumer:
     """True if ``basic.consume`` succeeded."""
     is_active: bool = False
     """Whether ``consume-ok`` was sent and the consumer has not been canceled."""
-    is_gated: bool = True
+    needs_delivery_check: bool = True
     """True if each delivery is checked first, because the consumer is inactive or a global prefetch applies."""
     buffered: list[Delivery] = field(default_factory=list)
     """Deliveries that arrived before ``consume-ok`` was sent."""
@@ -72,8 +72,8 @@ class Consumer:
 
     def deliver(self, batch: Sequence[Delivery]) -> None:
         """Send messages to the client, in order. Called by the broker; see ``client.Delivery``."""
-        if self.is_gated:
-            self.channel.connection.call_isolated(self.channel.deliver_gated, self, batch)
+        if self.needs_delivery_check:
+            self.channel.connection.call_isolated(self.channel.deliver_checked, self, batch)
         else:
             self.channel.connection.call_isolated(self.send, batch)
 

@@ -96,7 +96,7 @@ class TimeSlice:
         self.served.clear()
 
 
-class PublishGate:
+class PublishFlowControl:
     """Blocks publishing on all connections of a node.
 
     As in RabbitMQ, while ``is_blocking`` is set, a connection runs until its next publish, and then all of

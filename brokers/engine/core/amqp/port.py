@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
     from brokers.engine.core.amqp.consumer import Consumer
     from brokers.engine.core.amqp.errors import AmqpError
-    from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
+    from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
     from brokers.engine.core.amqp.methods import BasicConsume, BasicGet, Method
     from brokers.engine.core.client import Target
 
@@ -106,7 +106,7 @@ class Subscriptions(Protocol):
 class Broker(Protocol):
     """The services that a node provides to its AMQP connections."""
 
-    flow: PublishGate
+    flow: PublishFlowControl
     memory: InputMemory
     slice: TimeSlice
 

@@ -44,7 +44,7 @@ class SharedPrefetch:
         own = 0 if consumer.no_ack else consumer.own_prefetch
         return min(filter(None, (own, self.limit)), default=0)
 
-    def needs_gating(self, consumer: Consumer) -> bool:
+    def needs_delivery_check(self, consumer: Consumer) -> bool:
         """Return whether deliveries to ``consumer`` must be checked before they are sent."""
         return not consumer.is_active or (
             consumer.uses_shared_prefetch and (self.limit > 0 or consumer.granted_credit is not None)
@@ -122,7 +122,7 @@ class SharedPrefetch:
     def _release(self, consumer: Consumer) -> None:
         """Switch the consumer from explicit credit back to its prefetch limit."""
         consumer.granted_credit = None
-        consumer.is_gated = self.needs_gating(consumer)
+        consumer.needs_delivery_check = self.needs_delivery_check(consumer)
         consumer.queue.limit(consumer)
 
     def remove(self, consumer: Consumer) -> None:

@@ -222,7 +222,7 @@ class Dispatcher:
             None,
         )
 
-    def fence_previous_deliveries(self) -> None:
+    def mark_previous_deliveries(self) -> None:
         """Mark all deliverable messages as possibly delivered, because this node already led in this term."""
         self._ready.mark_sent(min(self.state.watermark, self.state.next_position))
 

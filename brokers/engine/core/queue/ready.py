@@ -79,7 +79,7 @@ class ReadyMessages:
 
     def __init__(self, state: QueueState) -> None:
         self._state = state
-        self._fence = state.redelivered_below
+        self._redelivered_below = state.redelivered_below
         """Messages below this position may have been delivered by an earlier leader."""
         self.seen = IntervalSet()
         """Positions of messages in the queue that may have reached a client under this leader.
@@ -122,7 +122,7 @@ class ReadyMessages:
     def update_lanes(self, base: int) -> None:
         """Add the high-priority lane if the batch at position ``base`` has the queue's first such message."""
         if self._state.priorities is not None and len(self._lanes) == 1:
-            self._lanes.append(Lane(1, base, self._fence))
+            self._lanes.append(Lane(1, base, self._redelivered_below))
             self._is_two_tier, self.is_fifo = True, False
 
     @property
@@ -132,7 +132,7 @@ class ReadyMessages:
 
     def mark_sent(self, end: int) -> None:
         """Mark all messages below position ``end`` as possibly delivered."""
-        self._fence = max(self._fence, end)
+        self._redelivered_below = max(self._redelivered_below, end)
         for lane in self._lanes:
             lane.sent = max(lane.sent, end)
 
@@ -212,8 +212,8 @@ class ReadyMessages:
 
     def split_at_redelivery(self, first: int, end: int) -> tuple[int, bool]:
         """Return the end of the prefix of [first, end) with the same redelivered flag, and that flag."""
-        if first < self._fence:
-            return min(end, self._fence), True
+        if first < self._redelivered_below:
+            return min(end, self._redelivered_below), True
         if not self.seen.size:
             return end, False
         low, high = self.seen.next_gap(first, end)

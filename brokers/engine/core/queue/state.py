@@ -1,7 +1,7 @@
 """The replicated state of a queue, computed from its log and equal on every replica.
 
 Message bytes stay in the log. The state tracks which positions exist, which are settled and where they are
-stored. It does *not* track which consumer holds a message: only the leader does (see ``delivery.py``), fenced
+stored. It does *not* track which consumer holds a message: only the leader does (see ``delivery.py``), bounded
 by the watermark.
 """
 

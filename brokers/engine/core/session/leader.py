@@ -171,7 +171,7 @@ class QueueLeader:
         self.state = state
         self.dispatcher = Dispatcher(state)
         if restart_count:
-            self.dispatcher.fence_previous_deliveries()
+            self.dispatcher.mark_previous_deliveries()
         self.recorder = Recorder(state, unjournaled)
         self.limits = ExpiryAndLimits(state, self.dispatcher, read, self.recorder.record)
         self.limits.restore_retries(now)

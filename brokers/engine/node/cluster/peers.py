@@ -39,7 +39,7 @@ RAFT, SESSION, JSON, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = rang
 """The channels of a link.
 
 RAFT: consensus. SESSION: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
-topology leases and fences. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position.
+topology leases and barriers. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position.
 TAKEN: flow control acknowledgements. COMMAND: commands for the metadata leader. RELAY: tunnels (``relay``).
 """
 

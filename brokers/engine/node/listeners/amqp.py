@@ -18,7 +18,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, cast
 
-from brokers.engine.control.gate import Admission, Gate
+from brokers.engine.control.gate import Admission, ConnectionLimiter
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.constants import ConnectionSettings
 from brokers.engine.node.listeners import addresses as listener_addresses
@@ -446,7 +446,7 @@ class AmqpListener:
     def __init__(
         self, local: LocalNode, config: ListenerConfig, accept: Callable[[Admission], AmqpSocket]
     ) -> None:
-        self.gate = amqp_gate(config.max_connections)
+        self.limiter = amqp_limiter(config.max_connections)
         self.accept = accept
         self._local = local
         self._config = config
@@ -468,8 +468,10 @@ class AmqpListener:
         self, hosts: list[str], port: int, tls: Callable[[], SSLContext] | None
     ) -> asyncio.Server:
         if self._config.uses_proxy_protocol:  # The proxy sends its header before the TLS handshake.
-            return await self.gate.listen(partial(ProxiedProtocol, self.gate, self.accept, tls), hosts, port)
-        return await self.gate.listen(self.accept, hosts, port, tls)
+            return await self.limiter.listen(
+                partial(ProxiedProtocol, self.limiter, self.accept, tls), hosts, port
+            )
+        return await self.limiter.listen(self.accept, hosts, port, tls)
 
     def open_ports(self) -> list[tuple[str, int, bool]]:
         """Return the address, the port and the use of TLS of each socket that is accepting clients."""
@@ -525,9 +527,9 @@ def max_connections() -> int:
     return default if env.MQ_MAX_CONNECTIONS is None else env.MQ_MAX_CONNECTIONS
 
 
-def amqp_gate(max_open: int) -> Gate:
+def amqp_limiter(max_open: int) -> ConnectionLimiter:
     """Return the connection limiter that the AMQP and AMQPS ports share."""
-    return Gate("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
+    return ConnectionLimiter("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
 
 
 def connection_settings() -> ConnectionSettings:

@@ -11,7 +11,7 @@ from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
+from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import check_not_console_vhost
 from brokers.engine.core.metadata.events import Event, TracingChanged, UserChanged, UserDeleted, VHostDeleted
@@ -81,7 +81,7 @@ class NodeBroker:
         backpressure: QueueBackpressure,
         replies: Replies,
         revocation: Revocation,
-        flow: PublishGate,
+        flow: PublishFlowControl,
         input_memory: InputMemory,
         time_slice: TimeSlice,
         connections: dict[Connection, str],

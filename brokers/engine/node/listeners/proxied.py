@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from ssl import SSLContext
 from typing import Final, cast
 
-from brokers.engine.control.gate import TLS_HANDSHAKE_TIMEOUT_S, Admission, Gate, ProtocolFactory
+from brokers.engine.control.gate import TLS_HANDSHAKE_TIMEOUT_S, Admission, ConnectionLimiter, ProtocolFactory
 from brokers.engine.core.proxy_protocol import ProxyHeader, can_begin_header, parse_header
 from brokers.engine.safe_log import unauthenticated_log
 
@@ -24,9 +24,13 @@ class ProxiedProtocol(asyncio.Protocol):
     """
 
     def __init__(
-        self, gate: Gate, factory: ProtocolFactory, tls: Callable[[], SSLContext] | None, admission: Admission
+        self,
+        limiter: ConnectionLimiter,
+        factory: ProtocolFactory,
+        tls: Callable[[], SSLContext] | None,
+        admission: Admission,
     ) -> None:
-        self._gate = gate
+        self._limiter = limiter
         self._factory = factory
         self._tls = tls
         self._admission = admission
@@ -82,12 +86,14 @@ class ProxiedProtocol(asyncio.Protocol):
         # Count the connection against the client's address, so that one client cannot displace the proxy's others.
         self._stop_reading()
         client_host = self._proxy_host if header.client is None else header.client[0]
-        admission = self._gate.admit(client_host, self._socket.close)
+        admission = self._limiter.admit(client_host, self._socket.close)
         if admission is None or not admission.is_pending:
             self._socket.close()
             return
         admission.proxy_header = header
-        self._gate.adopt(self._socket, admission, self._factory, None if self._tls is None else self._tls())
+        self._limiter.adopt(
+            self._socket, admission, self._factory, None if self._tls is None else self._tls()
+        )
 
     def _refuse(self, reason: str) -> None:
         unauthenticated_log.info("Closing the proxied connection from %s: %s", self._proxy_host, reason)

@@ -284,7 +284,7 @@ class TopologyRequests:
             request.finish(decision)
         else:
             request.wait_for(self._cluster)
-            self._lease.fence_additions(partial(request.step(request.finish), decision))
+            self._lease.await_additions(partial(request.step(request.finish), decision))
 
     def _commit(self, request: Request, command: commands.Command, then: Callable[[Result], None]) -> None:
         def applied(result: Result) -> None:
@@ -299,7 +299,7 @@ class TopologyRequests:
 
         def applied(result: Result) -> None:
             self._counters.on_events(result.events)
-            self._lease.fence(lambda: done(result), is_own_command=True)
+            self._lease.await_barrier(lambda: done(result), is_own_command=True)
 
         return self._service.submit(command, applied, self._loop.time())
 

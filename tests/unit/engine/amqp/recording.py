@@ -13,7 +13,7 @@ from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError, login_refused, no_exchange, vhost_not_found
 from brokers.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
-from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
+from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome, Target
 
@@ -71,7 +71,7 @@ class RecordingBroker:
     """A fake ``Broker``. If ``hold`` is set, replies are queued in ``waiting`` until released."""
 
     def __init__(self) -> None:
-        self.flow = PublishGate()
+        self.flow = PublishFlowControl()
         self.memory = InputMemory()
         self.time = 0.0
         self.cost = 0.0

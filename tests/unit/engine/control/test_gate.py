@@ -4,41 +4,41 @@ from __future__ import annotations
 
 from functools import partial
 
-from brokers.engine.control.gate import Admission, Gate
+from brokers.engine.control.gate import Admission, ConnectionLimiter
 
 
-def connect(gate: Gate, closed: list[str], host: str, label: str = "") -> Admission | None:
-    return gate.admit(host, partial(closed.append, label or host))
+def connect(limiter: ConnectionLimiter, closed: list[str], host: str, label: str = "") -> Admission | None:
+    return limiter.admit(host, partial(closed.append, label or host))
 
 
 def test_a_source_over_its_limit_loses_its_oldest_handshake() -> None:
-    gate, closed = Gate("test", 100, 2), list[str]()
+    limiter, closed = ConnectionLimiter("test", 100, 2), list[str]()
     for number in range(4):
-        connect(gate, closed, f"2001:db8::{number}", str(number))
+        connect(limiter, closed, f"2001:db8::{number}", str(number))
     assert closed == ["0", "1"]
 
 
 def test_a_full_gate_displaces_the_largest_source() -> None:
-    gate, closed = Gate("test", 10, 8), list[str]()
-    connect(gate, closed, "10.0.0.9")
+    limiter, closed = ConnectionLimiter("test", 10, 8), list[str]()
+    connect(limiter, closed, "10.0.0.9")
     for _ in range(100):
-        connect(gate, closed, "10.0.0.1")
-        connect(gate, closed, "10.0.0.2")
+        connect(limiter, closed, "10.0.0.1")
+        connect(limiter, closed, "10.0.0.2")
     assert set(closed) == {"10.0.0.1", "10.0.0.2"}
-    assert gate.pending_count == gate.open_count == 10
+    assert limiter.pending_count == limiter.open_count == 10
 
 
 def test_authenticated_connections_are_never_displaced_and_count_toward_the_total() -> None:
-    gate, closed = Gate("test", 10, 10, max_open=3), list[str]()
-    connect(gate, closed, "10.0.0.1", "idle")
+    limiter, closed = ConnectionLimiter("test", 10, 10, max_open=3), list[str]()
+    connect(limiter, closed, "10.0.0.1", "idle")
     admissions = []
     for _ in range(3):
-        admission = connect(gate, closed, "10.0.0.2")
+        admission = connect(limiter, closed, "10.0.0.2")
         assert admission is not None
         admission.authenticated()
         admissions.append(admission)
-    assert connect(gate, closed, "10.0.0.3") is None
+    assert connect(limiter, closed, "10.0.0.3") is None
     assert closed == ["idle"]
     for admission in admissions * 2:
         admission.release()
-    assert (gate.open_count, gate._pending, gate._sources_by_count) == (0, {}, {})
+    assert (limiter.open_count, limiter._pending, limiter._sources_by_count) == (0, {}, {})

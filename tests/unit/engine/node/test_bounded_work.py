@@ -44,7 +44,7 @@ class Client(asyncio.Transport):
     def __init__(self, node: Node, host: str = "127.0.0.1") -> None:
         super().__init__({"peername": (host, 5)})
         self.received: list[m.Method] = []
-        admission = node.listener.gate.admit(host, self.abort)
+        admission = node.listener.limiter.admit(host, self.abort)
         assert admission is not None
         self.socket = node.listener.accept(admission)
         self.socket.connection_made(self)

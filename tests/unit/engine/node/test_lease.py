@@ -1,4 +1,4 @@
-"""Topology leases and fences, on a simulated clock and network."""
+"""Topology leases and barriers, on a simulated clock and network."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ class Network:
                 lease.tick()
             self.deliver()
 
-    def fence(self, node: int, *, is_own_command: bool = False) -> list[float]:
-        """Start a fence. The returned list receives the time at which it completes."""
+    def await_barrier(self, node: int, *, is_own_command: bool = False) -> list[float]:
+        """Start a barrier. The returned list receives the time at which it completes."""
         completed: list[float] = []
-        self.leases[node].fence(lambda: completed.append(self.now), is_own_command=is_own_command)
+        self.leases[node].await_barrier(lambda: completed.append(self.now), is_own_command=is_own_command)
         self.deliver()
         return completed
 
@@ -88,24 +88,24 @@ class Network:
         return {node for node, lease in self.leases.items() if lease.is_valid()}
 
 
-def test_a_fence_takes_one_round_trip_when_all_nodes_have_applied_the_change() -> None:
+def test_a_barrier_takes_one_round_trip_when_all_nodes_have_applied_the_change() -> None:
     network = Network()
     network.apply(1, 1, 2)
-    completed = network.fence(1)
+    completed = network.await_barrier(1)
     assert not completed
     network.apply(1, 3)
     network.deliver()
     assert completed == [network.now]
 
 
-def test_a_fence_of_an_own_command_uses_the_reports_that_arrive_before_and_after_it() -> None:
+def test_a_barrier_of_an_own_command_uses_the_reports_that_arrive_before_and_after_it() -> None:
     network = Network()
     network.apply(1, 1, 2, 3, submitter=1)
     network.stalled = {(1, 2), (1, 3)}  # A request would not arrive.
     network.apply(2, 2, submitter=1)
     network.deliver()
     network.apply(2, 1)
-    completed = network.fence(1, is_own_command=True)
+    completed = network.await_barrier(1, is_own_command=True)
     assert not completed
     network.apply(2, 3, submitter=1)
     network.deliver()
@@ -113,12 +113,12 @@ def test_a_fence_of_an_own_command_uses_the_reports_that_arrive_before_and_after
     assert not any(network.frames[pair] for pair in network.stalled)
 
 
-def test_a_report_of_an_earlier_command_does_not_complete_a_fence() -> None:
+def test_a_report_of_an_earlier_command_does_not_complete_a_barrier() -> None:
     network = Network()
     network.apply(1, 1, 2, 3, submitter=1)
     network.apply(2, 1)
-    assert not network.fence(1, is_own_command=True)
-    assert not network.fence(1)
+    assert not network.await_barrier(1, is_own_command=True)
+    assert not network.await_barrier(1)
 
 
 def test_a_peer_that_does_not_report_a_command_is_asked_on_the_next_tick() -> None:
@@ -126,7 +126,7 @@ def test_a_peer_that_does_not_report_a_command_is_asked_on_the_next_tick() -> No
     network.apply(1, 1, 2, 3, submitter=1)
     network.deliver()
     network.apply(2, 1, 2, 3)
-    completed = network.fence(1, is_own_command=True)
+    completed = network.await_barrier(1, is_own_command=True)
     assert not completed
     network.run(TICK_S)
     assert completed
@@ -145,12 +145,12 @@ def test_only_the_first_change_after_a_failure_waits_for_the_lease_to_expire() -
     network = Network()
     network.isolate(3)
     network.apply(1, 1, 2)
-    completed = network.fence(1)
+    completed = network.await_barrier(1)
     while not completed:
         network.run(TICK_S)
     assert network.holders == {1, 2}
     network.apply(2, 1, 2)
-    assert network.fence(2)
+    assert network.await_barrier(2)
 
 
 def test_a_node_that_has_released_its_lease_is_not_waited_for() -> None:
@@ -159,7 +159,7 @@ def test_a_node_that_has_released_its_lease_is_not_waited_for() -> None:
     network.deliver()
     network.isolate(3)
     network.apply(1, 1, 2)
-    assert network.fence(1)
+    assert network.await_barrier(1)
     assert network.holders == {1, 2}
 
 
@@ -169,19 +169,19 @@ def test_a_connected_node_that_does_not_apply_loses_its_lease_and_delays_no_late
     network.run(2 * LEASE_S)
     assert network.holders == {1, 2}
     network.apply(2, 1, 2)
-    assert network.fence(1)
+    assert network.await_barrier(1)
     network.apply(2, 3)
     network.run(LEASE_S / 2)
     assert network.holders == {1, 2, 3}
 
 
-def test_an_existing_binding_is_not_reported_before_it_is_fenced() -> None:
+def test_an_existing_binding_is_not_reported_before_it_is_barrier_complete() -> None:
     network = Network()
     network.isolate(3)
     network.apply(1, 1, 2)
     network.leases[2].note_addition()
     holders: list[set[int]] = []
-    network.leases[2].fence_additions(lambda: holders.append(network.holders))
+    network.leases[2].await_additions(lambda: holders.append(network.holders))
     network.run(2 * LEASE_S)
     assert holders == [{1, 2}]
 
@@ -219,7 +219,9 @@ def test_a_lease_holder_has_applied_every_acknowledged_change(seed: int) -> None
         elif roll < 0.06:
             committed += 1
             network.apply(committed, node)
-            network.leases[node].fence(partial(acknowledged.append, committed), is_own_command=roll < 0.05)
+            network.leases[node].await_barrier(
+                partial(acknowledged.append, committed), is_own_command=roll < 0.05
+            )
         elif roll < 0.2:
             network.apply(committed, node, submitter=network.ids[committed % len(network.ids)])
         network.run(TICK_S)
@@ -227,7 +229,7 @@ def test_a_lease_holder_has_applied_every_acknowledged_change(seed: int) -> None
     assert len(acknowledged) > 10
 
 
-def test_read_grants_outlast_an_undecided_command_and_delay_fences() -> None:
+def test_read_grants_outlast_an_undecided_command_and_delay_barriers() -> None:
     network = Network()
     network.undecided = 1
     network.run(MAX_UNDECIDED_S + 2 * LEASE_S)
@@ -235,7 +237,7 @@ def test_read_grants_outlast_an_undecided_command_and_delay_fences() -> None:
     assert all(lease.is_current() for lease in network.leases.values())
     network.isolate(3)
     network.apply(1, 1, 2)
-    completed = network.fence(1)
+    completed = network.await_barrier(1)
     assert not completed
     while not completed:
         network.run(TICK_S)

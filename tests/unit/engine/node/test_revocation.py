@@ -355,8 +355,8 @@ def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
 @pytest.mark.parametrize("state", ["never opens", "refused", "closed by the server"])
 def test_connections_outside_the_user_limit_can_be_displaced(run: Run, state: str) -> None:
     async def scenario(broker: Broker) -> None:
-        gate, displaced = broker.node.listener.gate, list[Client]()
-        gate._max_open = 3
+        limiter, displaced = broker.node.listener.limiter, list[Client]()
+        limiter._max_open = 3
         for _ in range(3):
             client = Client(broker.node)
             client.socket._admission.abort = partial(displaced.append, client)
@@ -371,6 +371,6 @@ def test_connections_outside_the_user_limit_can_be_displaced(run: Run, state: st
                 client.send(m.BasicQos())  # The channel is not open.
             await client.expect(m.ConnectionClose)
         await broker.connect()
-        assert (len(displaced), gate.open_count, gate.pending_count) == (1, 3, 2)
+        assert (len(displaced), limiter.open_count, limiter.pending_count) == (1, 3, 2)
 
     run(scenario)
