@@ -46,7 +46,7 @@ def test_unsent_messages_stay_in_the_queue_when_the_consumer_leaves(leave: str) 
     consumer = FakeConsumer(prefetch=0, no_ack=True)
     consume_until_in_flight(world, consumer)
     sent = len(consumer.received)
-    getattr(world.links[2], leave)(cast(Consumer, consumer))
+    getattr(world.links[2].consumers, leave)(cast(Consumer, consumer))
     rest = drain_remaining(world)
     assert len(consumer.received) == sent
     assert [(position, redelivered) for position, redelivered, *_ in rest] == [
