@@ -5,7 +5,7 @@ from __future__ import annotations
 from io import BytesIO
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.amqp.constants import CLASS_BASIC, FRAME_BODY, FRAME_HEADER
+from brokers.engine.core.amqp.constants import CLASS_BASIC, DIRECT_REPLY_TO, FRAME_BODY, FRAME_HEADER
 from brokers.engine.core.amqp.errors import (
     AmqpError,
     not_implemented,
@@ -14,7 +14,6 @@ from brokers.engine.core.amqp.errors import (
     unexpected_frame,
 )
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import (
     EXPIRATION,
     HEADER,

@@ -27,6 +27,9 @@ CLASS_BASIC: Final = 60
 ACK_TIMEOUT_MARKER: Final = "timed out"
 """RabbitMQ's wording in a consumer timeout error. Only this text distinguishes it from other 406 errors."""
 
+DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
+"""The pseudo-queue of direct reply-to: https://www.rabbitmq.com/docs/direct-reply-to."""
+
 
 class Reply(IntEnum):
     """AMQP reply codes. Each reply text starts with the name of its code."""

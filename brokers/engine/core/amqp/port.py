@@ -19,9 +19,6 @@ if TYPE_CHECKING:
     from brokers.engine.core.amqp.methods import BasicConsume, BasicGet, Method
     from brokers.engine.core.client import Target
 
-DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
-"""The pseudo-queue of direct reply-to: https://www.rabbitmq.com/docs/direct-reply-to."""
-
 
 Reply = "Method | AmqpError | None"
 ReplyCallback = Callable[["Method | AmqpError | None"], None]

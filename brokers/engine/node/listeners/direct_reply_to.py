@@ -16,9 +16,9 @@ from struct import Struct
 from weakref import WeakKeyDictionary
 
 from brokers.engine.core.amqp import errors
+from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.client import ClientChannel, ClientConsumer, Outcome
 
 ADDRESS_PREFIX = DIRECT_REPLY_TO + "."

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
+from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import ROUTE_POOL_BYTES, split_route
 from brokers.engine.core.client import ClientChannel, ClientConnection, Target

@@ -13,10 +13,9 @@ from functools import cache, partial
 from brokers.engine.core.amqp.assembly import accept_header
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection, ConnectionState
-from brokers.engine.core.amqp.constants import Reply
+from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO, Reply
 from brokers.engine.core.amqp.errors import AmqpError
 from brokers.engine.core.amqp.limits import TimeSlice
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import decode_properties
 from brokers.engine.core.amqp.routes import split_route
 from brokers.engine.core.client import ClientConnection, ClientConsumer

@@ -10,9 +10,10 @@ from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection
+from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.consumer import Consumer
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, ReplyCallback
+from brokers.engine.core.amqp.port import ReplyCallback
 from brokers.engine.core.client import Delivery
 from brokers.engine.core.metadata.equivalence import check_consumer
 from brokers.engine.core.metadata.handlers.names import (

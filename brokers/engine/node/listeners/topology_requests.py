@@ -11,8 +11,9 @@ from brokers.engine.core.amqp import errors
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection
+from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO, ReplyCallback
+from brokers.engine.core.amqp.port import ReplyCallback
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.handlers import decide

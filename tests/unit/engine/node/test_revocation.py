@@ -10,9 +10,9 @@ import pytest
 
 from brokers.engine.control.protocol import ControlError
 from brokers.engine.core.amqp import methods as m
+from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.frames import method_frame
 from brokers.engine.core.amqp.limits import TimeSlice
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import BasicProperties
 from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.metadata import commands
