@@ -16,7 +16,7 @@ from functools import partial
 from brokers.engine.config import ClusterConfig, NodeConfig
 from brokers.engine.control.server import ControlServer
 from brokers.engine.core.amqp.connection import Connection
-from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
+from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
 from brokers.engine.core.lease import TopologyLease
 from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.metadata.placement import SlowDiskDetector
@@ -228,7 +228,7 @@ class Node:
         connections: dict[Connection, str] = {}
         time_slice = TimeSlice(time.monotonic)
         scheduler.add_work_source(lambda: time_slice.deferred_count)
-        flow, input_memory = PublishGate(self.lease.is_valid), InputMemory()
+        flow, input_memory = PublishFlowControl(self.lease.is_valid), InputMemory()
         revocation = Revocation(self.metadata, time_slice, lambda connection: connections.get(connection, ""))
         self.sockets = ClientSockets(scheduler)
         self.queues: Queues = Queues(

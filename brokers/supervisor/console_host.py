@@ -24,7 +24,7 @@ WORKER_GONE_TIMEOUT_S: Final = 20.0
 """Time for which the Celery worker of a failed machine may still appear as a consumer of the task queue."""
 _POLL_INTERVAL_S: Final = 0.5
 _TAKEOVER_FILE: Final = "console-takeover"
-_FENCING_FILE: Final = "console-token"
+_CLAIM_FILE: Final = "console-token"
 
 
 class ConsoleElsewhere(Exception):
@@ -57,25 +57,25 @@ def cancel_takeover(home: Path) -> None:
 
 
 def ensure_token(home: Path) -> None:
-    """Give a console that starts before its claim a fencing token, which a claimed cluster refuses."""
-    if not (home / _FENCING_FILE).exists():
-        write_atomically(home / _FENCING_FILE, b"unclaimed")
+    """Give a console that starts before its claim a console token, which a claimed cluster refuses."""
+    if not (home / _CLAIM_FILE).exists():
+        write_atomically(home / _CLAIM_FILE, b"unclaimed")
 
 
 def remove_token(home: Path) -> None:
-    """Stop fencing this console, because it is not exclusive."""
-    (home / _FENCING_FILE).unlink(missing_ok=True)
+    """Remove the token of this console, because it is not exclusive."""
+    (home / _CLAIM_FILE).unlink(missing_ok=True)
 
 
 def with_token(home: Path, command: api.Command[api.Result]) -> api.Command[api.Result]:
-    """Add this console's fencing token to ``command`` if it needs one, and return the command."""
-    if command.effect != "read" and (home / _FENCING_FILE).exists():
-        command.console_token = (home / _FENCING_FILE).read_text(encoding="ascii")
+    """Add this console's token to ``command`` if it needs one, and return the command."""
+    if command.effect != "read" and (home / _CLAIM_FILE).exists():
+        command.console_token = (home / _CLAIM_FILE).read_text(encoding="ascii")
     return command
 
 
 def claim(home: Path, tasks_queue: str) -> None:
-    """Record that the console runs on this machine, with a new fencing token.
+    """Record that the console runs on this machine, with a new console token.
 
     Raises ``ConsoleElsewhere`` if it belongs to another machine, and ControlError if the cluster has no majority.
     """
@@ -92,7 +92,7 @@ def claim(home: Path, tasks_queue: str) -> None:
                 raise ConsoleElsewhere(host)
             time.sleep(_POLL_INTERVAL_S)
     token = secrets.token_hex(16)
-    write_atomically(home / _FENCING_FILE, token.encode())
+    write_atomically(home / _CLAIM_FILE, token.encode())
     _call_local_node(config, control, api.SetConsoleHost(config.host, token))
 
 

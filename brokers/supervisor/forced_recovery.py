@@ -7,7 +7,7 @@ again.
 First, all surviving nodes report their replicas, and the command lists the possible data loss. Nothing has
 changed yet.
 
-Second, each node stores the report, fences the lost nodes and restarts. The restart closes client
+Second, each node stores the report, excludes the lost nodes and restarts. The restart closes client
 connections, because their deliveries and pending confirms use positions and serial numbers that a shorter log
 will reuse.
 
@@ -201,7 +201,7 @@ class ForcedRecovery:
             )
             return
         try:
-            await self._fence_and_restart(responses, lost, report)
+            await self._exclude_and_restart(responses, lost, report)
             await self._force_recovery()
         except ControlError as error:
             raise RecoveryFailed(
@@ -324,7 +324,7 @@ class ForcedRecovery:
 
     # -- recovery
 
-    async def _fence_and_restart(
+    async def _exclude_and_restart(
         self, before: Responses, lost: Mapping[str, int], report: Mapping[str, Any]
     ) -> None:
         for name in self._surviving_nodes.values():
@@ -374,7 +374,7 @@ class ForcedRecovery:
         self,
         action: str,
         command: api.Command[api.Result],
-        is_done: Callable[[str, api.Result], bool] = lambda name, answer: True,
+        is_done: Callable[[str, api.Result], bool] | None = None,
     ) -> dict[str, api.Result]:
         """Poll each surviving node until ``is_done`` accepts its response. Return the responses."""
         responses = {}
@@ -383,7 +383,7 @@ class ForcedRecovery:
             while True:
                 try:
                     responses[name], detail = await self._call(name, command), "see its log"
-                    if is_done(name, responses[name]):
+                    if is_done is None or is_done(name, responses[name]):
                         break
                 except ControlError as error:
                     detail = error.text

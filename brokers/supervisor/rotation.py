@@ -23,7 +23,7 @@ from brokers.engine.credentials import Credential, fingerprint
 from brokers.supervisor.forced_recovery import new_report
 
 STEP_TIMEOUT_S: Final = 30.0
-SETTLE_TIMEOUT_S: Final = 10.0
+RECONNECT_TIMEOUT_S: Final = 10.0
 """The time for a node to regain its majority after reconnecting to its peers, or to close revoked connections."""
 POLL_INTERVAL_S: Final = 0.1
 CREDENTIALS: Final = tuple(map(str, Credential))
@@ -123,7 +123,7 @@ class Rotator:
                 if _responds(old_client, name):
                     raise RotationFailed(f"{name} still accepts the old value")
         # This also shows that the attempts above did not fail because a node was down.
-        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        deadline = time.monotonic() + RECONNECT_TIMEOUT_S
         expected: api.AcceptedValues = {"accepted": fingerprints, "revoked_connections": 0}
         check = api.RotationStatus(*self._rotation)
         while behind := [name for name, status in self._step(check).items() if status != expected]:
@@ -154,7 +154,7 @@ class Rotator:
         return {name: self._call(name, step) for name in self._nodes}
 
     def _call(self, name: str, step: api.RotationStep[api.Result]) -> api.Result:
-        deadline = time.monotonic() + SETTLE_TIMEOUT_S
+        deadline = time.monotonic() + RECONNECT_TIMEOUT_S
         while True:
             # The steps change the credentials of this client, too.
             control = ControlClient.from_config(ClusterConfig.load(self._config.home))

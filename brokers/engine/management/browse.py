@@ -54,7 +54,7 @@ class BrowseSelection:
 
     @classmethod
     def parse(cls, command: api.Selection[Any]) -> BrowseSelection:
-        """Raise ControlError ``bad-params`` if the search expression is invalid."""
+        """Return the selection of ``command``. Raise ControlError ``bad-params`` if its search is invalid."""
         positions = None if command.positions is None else frozenset(command.positions)
         return cls(
             command.first, command.until, positions, frozenset(command.groups), parse_search(command.search)

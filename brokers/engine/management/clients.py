@@ -20,6 +20,7 @@ from brokers.engine.control.text_codes import TextCode, coded_text
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.client import ClientConnection
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.core.queue.consumers import ConsumerKey
 from brokers.engine.management.base import Component, ManagementApi
@@ -299,7 +300,7 @@ def _state(connection: Connection) -> rows.ConnectionState:
     return "flow" if connection.is_blocked or connection.is_throttled else "running"
 
 
-def connection_name(connection: Connection) -> str:
+def connection_name(connection: ClientConnection) -> str:
     return _text(connection.client_properties.get("connection_name"))
 
 
@@ -308,7 +309,7 @@ def _text(value: object) -> str:
 
 
 def _int_or_zero(value: object) -> int:
-    return value if isinstance(value, int) else 0
+    return int(value) if isinstance(value, int) else 0  # A client may have sent a boolean.
 
 
 MAX_PAGE_OFFSET = 1_000_000

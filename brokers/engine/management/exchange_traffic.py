@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import add
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from brokers.engine.control import api
 from brokers.engine.control.listing import MAX_PAGE_SIZE
@@ -26,7 +26,7 @@ from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
-    from brokers.engine.core.amqp.connection import Connection
+    from brokers.engine.core.client import ClientConnection
 
 MAX_PUBLISHERS = 200
 """The maximum number of rows in a list of publishers. The busiest ones are listed."""
@@ -69,7 +69,7 @@ class TrafficApi(ManagementApi):
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         super().__init__(cluster, messaging)
-        self._connection_ids = self._broker.connections
+        self._connection_ids: Mapping[Any, str] = self._broker.connections
         self._traffic = self._broker.traffic
 
     async def sample(self) -> None:
@@ -117,7 +117,7 @@ class TrafficApi(ManagementApi):
         return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": is_incomplete, "silent": []}
 
     def _publisher_row(
-        self, publisher: Connection | ClosedConnections, exchange: str, flows: Sequence[Flow]
+        self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[Flow]
     ) -> Publisher:
         if isinstance(publisher, ClosedConnections):
             connection_id, peer, name = "", publisher.host, ""

@@ -84,7 +84,7 @@ class TailsApi(ManagementApi):
             self._tails[tail_id] = tail
             if kind == "exchange":
                 self._queues.exchange_taps.add(vhost.name, name, tail.sampler)
-                self._broker.invalidate_routes()
+                self._broker.router.invalidate_routes()
         elif (tail.vhost, tail.kind, tail.name, tail.sampler.search) != (vhost.name, kind, name, query):
             raise conflict(f"tail {tail_id!r:.80} has another source or search; use a new ID")
         if tail.expiry is not None:
@@ -93,7 +93,7 @@ class TailsApi(ManagementApi):
         # A queue that was deleted and declared again has a new link.
         if kind == "queue" and (link := self._queues.link(vhost.queues[name])) is not tail.link:
             tail.link = link
-            link.samplers.append(tail.sampler)
+            link.publishes.samplers.append(tail.sampler)
         return tail
 
     def _stop(self, tail_id: str) -> None:
@@ -103,7 +103,7 @@ class TailsApi(ManagementApi):
         if tail.expiry is not None:
             tail.expiry.cancel()
         if tail.link is not None:
-            tail.link.samplers.remove(tail.sampler)
+            tail.link.publishes.samplers.remove(tail.sampler)
         if tail.kind == "exchange":
             self._queues.exchange_taps.remove(tail.vhost, tail.sampler)
-            self._broker.invalidate_routes()
+            self._broker.router.invalidate_routes()

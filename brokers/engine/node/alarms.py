@@ -18,7 +18,7 @@ from brokers.engine.node.resource_limits import ResourceLimits
 from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
-    from brokers.engine.core.amqp.limits import InputMemory, PublishGate
+    from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl
     from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
 
@@ -72,7 +72,7 @@ class Alarms:
         self,
         cluster: ClusterLayer,
         queues: Queues,
-        flow: PublishGate,
+        flow: PublishFlowControl,
         input_memory: InputMemory,
         *,
         max_message_size: int,

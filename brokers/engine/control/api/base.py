@@ -167,7 +167,7 @@ def declare(
         timeout_s: How long a client waits for the result. The default depends on ``effect``.
         event: None for messages, which are not recorded, like AMQP traffic.
         needs_current_metadata: Wait until a majority has confirmed the node's metadata.
-        works_in_minority: Check the console's fencing token without waiting for a majority. This is for commands
+        works_in_minority: Check the console's token without waiting for a majority. This is for commands
             that are needed in an outage, and change no replicated data.
         allows_console_vhost: This is for commands that inspect, move or repair replicas, and can neither add
             messages nor change definitions. See ``management.internal_vhost``.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from io import BytesIO
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.amqp.constants import CLASS_BASIC, FRAME_BODY, FRAME_HEADER
+from brokers.engine.core.amqp.constants import CLASS_BASIC, DIRECT_REPLY_TO, FRAME_BODY, FRAME_HEADER
 from brokers.engine.core.amqp.errors import (
     AmqpError,
     not_implemented,
@@ -14,7 +14,6 @@ from brokers.engine.core.amqp.errors import (
     unexpected_frame,
 )
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import DIRECT_REPLY_TO
 from brokers.engine.core.amqp.properties import (
     EXPIRATION,
     HEADER,
@@ -121,14 +120,14 @@ def accept_header(connection: Connection, header: bytes) -> bool:
     """Validate a content header and its ``user_id``, and return whether the message is *special*.
 
     A special message has additional routes (CC, BCC) or needs its header rewritten (BCC, direct reply-to,
-    x-death); see ``port.Broker.resolve_special``. An ordinary header is cached on the connection, because
+    x-death); see ``port.Router.resolve_special``. An ordinary header is cached on the connection, because
     consecutive messages often share it. Raise ``AmqpError`` 502 or 406 if it is invalid.
     """
     check_header(header)
     flags = HEADER.unpack_from(header)[3]
     if flags & USER_ID:
         claimed, user = decode_properties(header).user_id, connection.user
-        if claimed != user and not connection.broker.may_impersonate(connection):
+        if claimed != user and not connection.broker.router.may_impersonate(connection):
             raise precondition_failed(
                 f"user_id property set to '{claimed}' but authenticated user was '{user}'"
             )

@@ -2,13 +2,12 @@
 
 ``Connection``, ``Channel`` and ``Consumer`` implement the protocol. A ``Broker`` (in ``engine.node``) routes,
 stores and dispatches messages. The protocol layer calls the broker through these interfaces, and the broker
-calls back as documented below. Nothing here performs I/O.
+calls back through those of ``core.client``. Nothing here performs I/O.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import IntEnum
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -16,29 +15,10 @@ if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
     from brokers.engine.core.amqp.consumer import Consumer
     from brokers.engine.core.amqp.errors import AmqpError
-    from brokers.engine.core.amqp.limits import InputMemory, PublishGate, TimeSlice
+    from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
     from brokers.engine.core.amqp.methods import BasicConsume, BasicGet, Method
+    from brokers.engine.core.client import Target
 
-DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
-"""The pseudo-queue of direct reply-to: https://www.rabbitmq.com/docs/direct-reply-to."""
-
-
-class Outcome(IntEnum):
-    """The outcome of a delivery."""
-
-    ACK = 0
-    REQUEUE = 1
-    REJECT = 2
-    UNSENT = 3
-    """The message never reached the client and is requeued unchanged."""
-
-
-Delivery = tuple[int, bool, bytes, bytes, bytes]
-"""One message for a consumer: (queue position, redelivered, route, header, body).
-
-``route`` holds the encoded exchange and routing key, as in ``basic.publish`` and ``basic.deliver``.
-``header`` is the payload of the content header frame. ``body`` is the whole body, not yet split into frames.
-"""
 
 Reply = "Method | AmqpError | None"
 ReplyCallback = Callable[["Method | AmqpError | None"], None]
@@ -47,47 +27,6 @@ ReplyCallback = Callable[["Method | AmqpError | None"], None]
 
 It is called exactly once, either before or after the call returns.
 """
-
-
-class Queue(Protocol):
-    """A channel's view of a queue, which receives its consumers' acknowledgments."""
-
-    name: str
-
-    def settle(self, consumer: Consumer, positions: Sequence[int], outcome: Outcome) -> None:
-        """Settle deliveries, after a client's acknowledgment or after sending them in no-ack mode.
-
-        This is on the hot path, so it must only enqueue the work.
-        """
-
-    def commit_settlements(self, done: Callable[[bool], None]) -> None:
-        """Call ``done(True)`` once all earlier settlements are committed, or the queue is deleted.
-
-        Call ``done(False)`` if the queue has crashed, so that their outcome is unknown.
-        """
-
-    def limit(self, consumer: Consumer, on_applied: Callable[[], None] | None = None) -> None:
-        """Apply a change of ``consumer.prefetch`` or ``consumer.granted_credit``.
-
-        Unless the consumer is gone, the broker calls the callback once all earlier deliveries, and all that
-        the new credit allows now, have arrived. It also calls it if the queue has no leader.
-        """
-
-
-class Target(Protocol):
-    """The current destinations of an (exchange, routing key) pair."""
-
-    def publish(
-        self, channel: Channel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
-    ) -> None:
-        """Publish one message. ``tag`` is the publish sequence number, or 0 outside confirm mode.
-
-        For a nonzero ``tag``, the broker later calls ``channel.on_acked`` or ``channel.on_nacked`` exactly
-        once. An unroutable ``mandatory`` message is first passed to ``channel.returned``.
-
-        Raises:
-            AmqpError: 406 if routing by the message's headers exceeds the work limit.
-        """
 
 
 class ClientObserver(Protocol):
@@ -102,43 +41,14 @@ class ClientObserver(Protocol):
     def consumer_stopped(self, consumer: Consumer) -> None: ...
 
 
-class Broker(Protocol):
-    """The services that a node provides to its AMQP connections."""
-
-    flow: PublishGate
-    memory: InputMemory
-    slice: TimeSlice
-
-    @property
-    def events(self) -> ClientObserver: ...
-
-    def server_properties(self) -> dict[str, object]: ...
-
-    def authenticate(
-        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
-    ) -> None:
-        """Check a password, and call ``done`` with None or with RabbitMQ's 403 ACCESS_REFUSED error.
-
-        If the password is an access token, the broker sets ``connection.token`` and ``connection.user`` from
-        it.
-        """
-
-    def update_secret(
-        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
-    ) -> None:
-        """Replace the connection's access token. Calls ``done`` with error 530 if the new one is refused."""
-
-    def admit_channel(self, connection: Connection) -> AmqpError | None:
-        """Return error 530 if the connection's user may not open another channel."""
+class Router(Protocol):
+    """Authorizes and routes publishes."""
 
     def may_impersonate(self, connection: Connection) -> bool:
         """Return whether the connection's user may name another user as the sender of a message.
 
         The broker resets ``connection.checked_header`` when the answer may have changed.
         """
-
-    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
-        """Open ``vhost``. Call ``done`` with None, or with 530 NOT_ALLOWED if it is missing or access is denied."""
 
     def resolve(self, channel: Channel, route: bytes) -> Target:
         """Return the destination queues of ``route``, an encoded exchange and routing key.
@@ -161,14 +71,19 @@ class Broker(Protocol):
         it holds. Raise ``AmqpError`` like ``Target.publish``.
         """
 
-    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
-        """Raise ``AmqpError`` if the permission for a transaction's message was revoked after its publish."""
+
+class Topology(Protocol):
+    """Declares, binds, purges and deletes exchanges and queues."""
 
     def call(self, channel: Channel, method: Method, done: ReplyCallback) -> None:
         """Execute a method of the ``exchange`` or ``queue`` class, and pass the reply to ``done``.
 
         The channel checks only the syntax. The broker checks names, permissions and equivalence.
         """
+
+
+class Subscriptions(Protocol):
+    """Starts and stops consumers."""
 
     def consume(
         self, channel: Channel, consumer: Consumer, method: BasicConsume, done: ReplyCallback
@@ -183,6 +98,51 @@ class Broker(Protocol):
 
         ``holder`` is a pseudo-consumer that holds all messages that the channel fetched from this queue.
         """
+
+
+class Broker(Protocol):
+    """The services that a node provides to its AMQP connections."""
+
+    flow: PublishFlowControl
+    memory: InputMemory
+    slice: TimeSlice
+
+    @property
+    def events(self) -> ClientObserver: ...
+
+    @property
+    def router(self) -> Router: ...
+
+    @property
+    def topology(self) -> Topology: ...
+
+    @property
+    def subscriptions(self) -> Subscriptions: ...
+
+    def server_properties(self) -> dict[str, object]: ...
+
+    def authenticate(
+        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        """Check a password, and call ``done`` with None or with RabbitMQ's 403 ACCESS_REFUSED error.
+
+        If the password is an access token, the broker sets ``connection.token`` and ``connection.user`` from
+        it.
+        """
+
+    def update_secret(
+        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        """Replace the connection's access token. Calls ``done`` with error 530 if the new one is refused."""
+
+    def admit_channel(self, connection: Connection) -> AmqpError | None:
+        """Return error 530 if the connection's user may not open another channel."""
+
+    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
+        """Open ``vhost``. Call ``done`` with None, or with 530 NOT_ALLOWED if it is missing or access is denied."""
+
+    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
+        """Raise ``AmqpError`` if the permission for a transaction's message was revoked after its publish."""
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         """Remove a closing channel's consumers, including those for ``basic.get``, and requeue their messages."""

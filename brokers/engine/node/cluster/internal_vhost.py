@@ -1,8 +1,8 @@
 """Protects the console's reserved virtual host from the control API.
 
 A message in its task queue makes a console worker run a task, so operators must not reach it either. Every control
-call passes ``check_call``. A new command is therefore refused for this virtual host unless it is
-declared with ``allows_console_vhost``.
+call passes ``check_call``. A new command is therefore refused for this virtual host unless it is declared with
+``allows_console_vhost``.
 """
 
 from __future__ import annotations

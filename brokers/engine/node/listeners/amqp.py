@@ -18,7 +18,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, cast
 
-from brokers.engine.control.gate import Admission, Gate
+from brokers.engine.control.gate import Admission, ConnectionLimiter
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.constants import ConnectionSettings
 from brokers.engine.node.listeners import addresses as listener_addresses
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
     from brokers.engine.config import ClusterConfig, NodeConfig
-    from brokers.engine.core.amqp.consumer import Consumer
+    from brokers.engine.core.client import ClientConsumer
     from brokers.engine.node.clocks import SteadyClock
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
@@ -398,18 +398,22 @@ class ClientSockets:
         client.tick()
         return 1
 
-    def is_congested(self, consumer: Consumer) -> bool:
+    def is_congested(self, consumer: ClientConsumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full."""
-        client = self.by_connection.get(consumer.channel.connection)
+        client = self._socket_of(consumer)
         return client is not None and client.is_congested
 
-    def cancel_consumers(self, consumers: Iterable[Consumer]) -> None:
+    def cancel_consumers(self, consumers: Iterable[ClientConsumer]) -> None:
         """Send ``basic.cancel`` to each of ``consumers``."""
         for consumer in consumers:
-            consumer.channel.cancelled_by_broker(consumer)
-            client = self.by_connection.get(consumer.channel.connection)
+            consumer.on_queue_closed()
+            client = self._socket_of(consumer)
             if client is not None:
                 self.mark_dirty(client)
+
+    def _socket_of(self, consumer: ClientConsumer) -> AmqpSocket | None:
+        connection = consumer.channel.connection
+        return self.by_connection.get(connection) if isinstance(connection, Connection) else None
 
     def close_all(self, reason: str) -> None:
         for client in list(self.by_connection.values()):
@@ -448,7 +452,7 @@ class AmqpListener:
     def __init__(
         self, local: LocalNode, config: ListenerConfig, accept: Callable[[Admission], AmqpSocket]
     ) -> None:
-        self.gate = amqp_gate(config.max_connections)
+        self.limiter = amqp_limiter(config.max_connections)
         self.accept = accept
         self._local = local
         self._config = config
@@ -470,8 +474,10 @@ class AmqpListener:
         self, hosts: list[str], port: int, tls: Callable[[], SSLContext] | None
     ) -> asyncio.Server:
         if self._config.uses_proxy_protocol:  # The proxy sends its header before the TLS handshake.
-            return await self.gate.listen(partial(ProxiedProtocol, self.gate, self.accept, tls), hosts, port)
-        return await self.gate.listen(self.accept, hosts, port, tls)
+            return await self.limiter.listen(
+                partial(ProxiedProtocol, self.limiter, self.accept, tls), hosts, port
+            )
+        return await self.limiter.listen(self.accept, hosts, port, tls)
 
     def open_ports(self) -> list[tuple[str, int, bool]]:
         """Return the address, the port and the use of TLS of each socket that is accepting clients."""
@@ -527,9 +533,9 @@ def max_connections() -> int:
     return default if env.MQ_MAX_CONNECTIONS is None else env.MQ_MAX_CONNECTIONS
 
 
-def amqp_gate(max_open: int) -> Gate:
+def amqp_limiter(max_open: int) -> ConnectionLimiter:
     """Return the connection limiter that the AMQP and AMQPS ports share."""
-    return Gate("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
+    return ConnectionLimiter("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
 
 
 def connection_settings() -> ConnectionSettings:

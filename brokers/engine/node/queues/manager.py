@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from time import monotonic
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from brokers.engine.control.rows import LeaderChange
-from brokers.engine.core.amqp.consumer import Consumer
+from brokers.engine.core.client import ClientConsumer
 from brokers.engine.core.memory import MemoryBudget
 from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.topology import QueueInfo
@@ -32,7 +32,8 @@ from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.codec import decode, encode
 from brokers.engine.core.session.expiry_and_limits import NEVER
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import PublishBacklog, QueueLink
+from brokers.engine.core.session.link import QueueLink
+from brokers.engine.core.session.link_publishes import PublishBacklog
 from brokers.engine.core.session.recorder import encode_consumer_identity
 from brokers.engine.node.cluster.peers import DELIVERY, SESSION
 from brokers.engine.node.queues.fences import Fences, Guard, contain
@@ -44,7 +45,6 @@ from brokers.engine.node.queues.replicas import (
     QueueReplica,
     TransientReplica,
 )
-from brokers.engine.node.queues.targets import Gather
 from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Queues:
         revocation: Revocation,
         memory: MemoryBudget,
         *,
-        is_congested: Callable[[Consumer], bool],
+        is_congested: Callable[[ClientConsumer], bool],
         unreachable_nodes: Callable[[], set[int]],
     ) -> None:
         self._metadata = cluster.metadata
@@ -198,34 +198,13 @@ class Queues:
             )
             self.links[info.group] = link
             if (settings := self.settings(info.group)) is not None:
-                link.configure(settings)
+                link.settlements.configure(settings)
             leader = self.leader_of(info.group)
             if leader == self._me or leader in self._peers.links:
                 link.leader, link.term = leader, self.term_of(info.group)
         return link
 
-    def publish(
-        self,
-        queues: Collection[QueueInfo],
-        gather: Gather,
-        tag: int,
-        route: bytes,
-        header: bytes,
-        body: bytes,
-        *,
-        moving: bool = False,
-    ) -> None:
-        """Publish a message to ``queues``, each of which confirms ``tag`` to ``gather``.
-
-        ``moving`` marks a message that is already stored in the broker (``QueueLink.has_internal_messages``).
-        """
-        gather.expect(tag, len(queues))
-        for queue in queues:
-            link = self.link(queue)
-            link.has_internal_messages |= moving
-            link.add(gather, tag, route, header, body)
-
-    def _admit_delivery(self, consumer: Consumer) -> bool:
+    def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         # Without a lease, this node may have missed a revocation that was reported as done.
         return self._lease.is_current() and self._revocation.admit_delivery(consumer)
 
@@ -243,7 +222,7 @@ class Queues:
     def release_acks(self) -> None:
         """Send the acks that the links have delayed. Called on every tick."""
         for link in self._links_with_delayed_acks:
-            link.release_acks()
+            link.settlements.release_acks()
         self._links_with_delayed_acks.clear()
 
     def _mark_link(self, link: QueueLink) -> None:
@@ -400,7 +379,7 @@ class Queues:
         record.settings, record.policies, record.is_outdated = settings, policies, False
         link = self.links.get(group)
         if link is not None:
-            link.configure(settings)
+            link.settlements.configure(settings)
         replica = self.replicas.get(group)
         if replica is not None:
             self._track_message_groups(replica)
@@ -444,7 +423,7 @@ class Queues:
         if replica is not None:
             replica.retire()
 
-    def remove(self, info: QueueInfo, reason: Reason) -> list[Consumer]:
+    def remove(self, info: QueueInfo, reason: Reason) -> list[ClientConsumer]:
         """Remove a deleted queue. Return its local consumers, which must be canceled."""
         group = info.group
         self.drop_replica(group)
@@ -664,7 +643,7 @@ class Queues:
         """
         self.load.allow(allowance, max_allowance)
         for link in self.links.values():
-            if link.has_unsent_batches:
+            if link.publishes.has_unsent_batches:
                 self.schedule_flush(link)
 
     def has_work(self) -> bool:
