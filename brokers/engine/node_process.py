@@ -78,7 +78,7 @@ from brokers.engine.node.disk_scan import DiskScan
 from brokers.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.engine.node.listeners.amqp import AmqpListener, AmqpSocket, ClientSockets, ListenerConfig
 from brokers.engine.node.listeners.backpressure import QueueBackpressure
-from brokers.engine.node.listeners.broker import NodeBroker
+from brokers.engine.node.listeners.broker import ClientControls, NodeBroker
 from brokers.engine.node.listeners.consumer_timeouts import AckTimeouts
 from brokers.engine.node.listeners.direct_reply_to import Replies
 from brokers.engine.node.listeners.revocation import Revocation
@@ -256,23 +256,13 @@ class Node:
         )
         scheduler.on_tick(Phase.QUEUES, self.replies.resume_deliveries)
         self.broker = NodeBroker(
-            self.metadata,
-            self.local,
-            self.scheduler,
-            self.clock,
-            self.directory,
-            self.replication,
+            cluster,
             self.service,
-            self.lease,
             self.queues,
             self.isolation,
             self.backpressure,
             self.replies,
-            revocation,
-            flow,
-            input_memory,
-            time_slice,
-            connections,
+            ClientControls(connections, flow, input_memory, time_slice, revocation),
             self._credentials.console_passwords,
             listener_config.oauth,
         )

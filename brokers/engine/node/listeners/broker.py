@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from brokers.engine import RABBITMQ_VERSION, __version__
@@ -15,7 +16,7 @@ from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, Tim
 from brokers.engine.core.metadata import commands
 from brokers.engine.core.metadata.authorization import check_not_console_vhost
 from brokers.engine.core.metadata.events import Event, TracingChanged, UserChanged, UserDeleted, VHostDeleted
-from brokers.engine.core.metadata.state_machine import Metadata, Result
+from brokers.engine.core.metadata.state_machine import Result
 from brokers.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.engine.core.routing.traffic import PublishTraffic
 from brokers.engine.credentials import Keyring
@@ -34,17 +35,12 @@ from brokers.engine.node.listeners.subscriptions import Subscriptions
 from brokers.engine.node.listeners.topology_requests import TopologyRequests
 
 if TYPE_CHECKING:
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.node.clocks import SteadyClock
-    from brokers.engine.node.cluster.directory import Directory
     from brokers.engine.node.cluster.isolation import Isolation
-    from brokers.engine.node.cluster.replication import Replication
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.listeners.backpressure import QueueBackpressure
     from brokers.engine.node.listeners.oauth_settings import OAuthSettings
     from brokers.engine.node.listeners.token_logins import TokenLogins
-    from brokers.engine.node.local_node import LocalNode
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 
 CAPABILITIES = {
@@ -60,6 +56,17 @@ CAPABILITIES = {
 }
 
 
+@dataclass(frozen=True, slots=True)
+class ClientControls:
+    """The open connections, and the limits that apply to all of them. Alarms and queues use them too."""
+
+    connections: dict[Connection, str]
+    flow: PublishFlowControl
+    input_memory: InputMemory
+    time_slice: TimeSlice
+    revocation: Revocation
+
+
 class NodeBroker:
     """The broker that all connections of a node share.
 
@@ -68,27 +75,19 @@ class NodeBroker:
 
     def __init__(
         self,
-        metadata: Metadata,
-        local: LocalNode,
-        scheduler: Scheduler,
-        clock: SteadyClock,
-        directory: Directory,
-        replication: Replication,
+        cluster: ClusterLayer,
         service: MetadataService,
-        lease: TopologyLease,
         queues: Queues,
         isolation: Isolation,
         backpressure: QueueBackpressure,
         replies: Replies,
-        revocation: Revocation,
-        flow: PublishFlowControl,
-        input_memory: InputMemory,
-        time_slice: TimeSlice,
-        connections: dict[Connection, str],
+        clients: ClientControls,
         console: Keyring,
         oauth: OAuthSettings | None,
     ) -> None:
         """``console`` holds the accepted passwords of the console's own user."""
+        metadata, local, scheduler, clock = cluster.metadata, cluster.local, cluster.scheduler, cluster.clock
+        connections = clients.connections
         self._me = local.me.id
         self._metadata = metadata
         self._replies = replies
@@ -96,34 +95,22 @@ class NodeBroker:
         self.requests = Requests(scheduler.awake, isolation.should_refuse_requests)
         self.connections = connections
         """Open connections and their IDs."""
-        self.flow = flow
-        self.memory = input_memory
-        self.slice = time_slice
+        self.flow = clients.flow
+        self.memory = clients.input_memory
+        self.slice = clients.time_slice
         self.counters = Counters()
         self.traffic = PublishTraffic()
         self.activity = ClientActivity(clock.now)
         self.firehose = Firehose(local.me.name, self._metadata, queues.link)
-        self._clients = ClientRegistry(metadata, local.boot, directory, connections)
+        self._clients = ClientRegistry(metadata, local.boot, cluster.directory, connections)
         self.router = PublishRouter(
             metadata, self._me, queues, backpressure, replies, self.firehose, self.traffic
         )
         self.topology = TopologyRequests(
-            metadata,
-            self._me,
-            scheduler,
-            directory,
-            replication,
-            service,
-            lease,
-            queues,
-            replies,
-            connections,
-            self.requests,
-            self.counters,
-            self.activity,
+            cluster, service, queues, replies, connections, self.requests, self.counters, self.activity
         )
         self.subscriptions = Subscriptions(
-            metadata, lease, queues, isolation, replies, self.topology, self.requests, self.activity
+            metadata, cluster.lease, queues, isolation, replies, self.topology, self.requests, self.activity
         )
         # The management API acts through the broker, like a client.
         self.administer = self.topology.administer
@@ -138,9 +125,9 @@ class NodeBroker:
             from brokers.engine.node.listeners import token_logins
 
             self.token_logins = token_logins.TokenLogins(oauth, self._metadata, self.slice, scheduler.loop)
-        self.revocation = revocation
+        self.revocation = clients.revocation
         self.events = EventExchange(
-            local.me.name, self._metadata, queues.link, connections, time_slice, scheduler.wake, clock.now
+            local.me.name, self._metadata, queues.link, connections, self.slice, scheduler.wake, clock.now
         )
         self._properties: dict[str, object] = {
             "product": "RabbitMQ",  # why: docs/decisions/0030-presented-as-rabbitmq.md

@@ -19,7 +19,7 @@ from brokers.engine.core.metadata.events import Reason
 from brokers.engine.core.metadata.handlers import decide
 from brokers.engine.core.metadata.handlers.decision import Commit, Context, Decision, QueueRequest
 from brokers.engine.core.metadata.handlers.names import resolve_queue_name
-from brokers.engine.core.metadata.state_machine import Metadata, Result
+from brokers.engine.core.metadata.state_machine import Result
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.raft.records import METADATA_GROUP
 from brokers.engine.node.cluster.lost_nodes import depends_on_absent_node
@@ -39,11 +39,8 @@ from brokers.engine.node.listeners.requests import (
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.engine.core.lease import TopologyLease
-    from brokers.engine.node.cluster.directory import Directory
-    from brokers.engine.node.cluster.replication import Replication
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 
 CLIENT_DELETE_GRACE_S = 1.0
@@ -58,13 +55,8 @@ class TopologyRequests:
 
     def __init__(
         self,
-        metadata: Metadata,
-        me: int,
-        scheduler: Scheduler,
-        directory: Directory,
-        replication: Replication,
+        cluster: ClusterLayer,
         service: MetadataService,
-        lease: TopologyLease,
         queues: Queues,
         replies: Replies,
         connections: Mapping[Connection, str],
@@ -72,14 +64,14 @@ class TopologyRequests:
         counters: Counters,
         activity: ClientActivity,
     ) -> None:
-        self._metadata = metadata
-        self._me = me
-        self._loop = scheduler.loop
-        self._awake = scheduler.awake
-        self._live_nodes = directory.live_nodes
-        self._multi = multi = replication.multi
+        self._metadata = cluster.metadata
+        self._me = cluster.local.me.id
+        self._loop = cluster.scheduler.loop
+        self._awake = cluster.scheduler.awake
+        self._live_nodes = cluster.directory.live_nodes
+        self._multi = multi = cluster.replication.multi
         self._service = service
-        self._lease = lease
+        self._lease = lease = cluster.lease
         self._queues = queues
         self._replies = replies
         self._connections = connections
