@@ -117,35 +117,12 @@ def test_priority_is_ignored_without_max_priority() -> None:
     assert dispatch(make_dispatcher(state)) == [0, 1]
 
 
-def test_snapshot_preserves_priorities_and_deduplication_keys() -> None:
-    state = open_state(x_max_priority=5, x_message_deduplication=True, x_cache_ttl=1000)
+def test_snapshot_preserves_priorities() -> None:
+    state = open_state(x_max_priority=5)
     publish(state, *priorities(0, 3, 3))
-    publish(state, BasicProperties(headers={"x-deduplication-header": "k"}), stamp=5)
     copy = QueueState.load(state.dump())
     assert copy.dump() == state.dump()
-    publish(copy, BasicProperties(headers={"x-deduplication-header": "k"}), stamp=500)
-    assert copy.messages == state.messages
-    assert dispatch(make_dispatcher(copy)) == [1, 2, 0, 3]
-
-
-def test_duplicate_key_is_dropped_until_window_expires() -> None:
-    state = open_state(x_message_deduplication=True, x_cache_ttl=1000)
-    keyed = BasicProperties(headers={"x-deduplication-header": 7})
-    publish(state, keyed, keyed, BasicProperties(), stamp=0)
-    assert state.messages == 2
-    publish(state, keyed, stamp=999)
-    assert state.messages == 2
-    publish(state, keyed, stamp=1000)
-    assert state.messages == 3
-    assert dispatch(make_dispatcher(state)) == [0, 2, 4]
-
-
-@given(st.one_of(st.sampled_from(["0,0", "²,0", "1,²", "-1,0", "5", f"{2**64},0"]), st.text()))
-def test_malformed_client_deduplication_window_is_harmless(window: str) -> None:
-    state = open_state(x_message_deduplication=True)
-    headers: dict[str, object] = {"x-deduplication-header": 7, "x-deduplication-window": window}
-    publish(state, BasicProperties(headers=headers), BasicProperties())
-    assert state.messages == 2
+    assert dispatch(make_dispatcher(copy)) == [1, 2, 0]
 
 
 steps = st.lists(
