@@ -27,6 +27,7 @@ KEYWORDS: Final = {
     "lazy": None,
     "gettext_noop": None,
     "ngettext": (1, 2),
+    "format_plural": (1, 2),
     "ngettext_lazy": (1, 2),
     "pgettext": ((1, "c"), 2),
     "pgettext_lazy": ((1, "c"), 2),

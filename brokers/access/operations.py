@@ -25,8 +25,8 @@ from brokers.operations.bulk import unknown_count_warnings
 from brokers.operations.parameters import Name, Names, NonNegativeInt, Parameters, Secret, VHostParameters
 from brokers.operations.readback import Settled, differences, format_value, still_exists
 from brokers.utils.statistics import total
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 LIMITS: Final = ("max-connections", "max-queues")
 USER_LIMITS: Final = ("max-connections", "max-channels")
@@ -181,22 +181,18 @@ class DeleteVHost(AccessOperation[VHostParameters]):
         queues = [queue for queue in cluster.snapshot().queues if queue.vhost == name]
         messages = total(queue.messages for queue in queues)
         lines = (
-            ngettext(
+            format_plural(
                 "%(count)s queue will be deleted with all of its messages (currently %(messages)s).",
                 "%(count)s queues will be deleted with all of their messages (currently %(messages)s).",
                 len(queues),
-            )
-            % {
-                "count": f"{len(queues):,}",
-                "messages": _("unknown") if messages is None else f"{messages:,}",
-            },
+                messages=_("unknown") if messages is None else f"{messages:,}",
+            ),
             _("Its exchanges, bindings, policies, permissions and limits will also be deleted."),
-            ngettext(
+            format_plural(
                 "%(count)s connection to it will be closed.",
                 "%(count)s connections to it will be closed.",
                 vhost.connections,
-            )
-            % {"count": f"{vhost.connections:,}"},
+            ),
         )
         warnings = (
             _("This cannot be undone, except by restoring an earlier backup."),
@@ -332,11 +328,11 @@ def _plan_lines(before: User | None, params: SetBrokerUserParameters) -> Iterato
         yield _("Tags: %s.") % tags
     if before is not None and params.has_password:
         yield _("The password will be replaced. The old password will stop working.")
-        yield ngettext(
+        yield format_plural(
             "%(count)s open connection will be closed. Its client must reconnect with the new password.",
             "%(count)s open connections will be closed. Their clients must reconnect with the new password.",
             before.connections,
-        ) % {"count": f"{before.connections:,}"}
+        )
     if before is not None and not params.has_password and set(before.tags) == set(params.tags or ()):
         yield _("Nothing will change.")
 
@@ -412,12 +408,11 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
         broker_user = require_user(cluster, params.user)
         lines = (
             _("User %s and all of its permissions will be deleted.") % broker_user.name,
-            ngettext(
+            format_plural(
                 "%(count)s connection will be closed. Its client will not be able to reconnect.",
                 "%(count)s connections will be closed. Their clients will not be able to reconnect.",
                 broker_user.connections,
-            )
-            % {"count": f"{broker_user.connections:,}"},
+            ),
             _("Queues and messages are not affected."),
         )
         others = [user for user in cluster.administration().users() if user.name != broker_user.name]
@@ -462,12 +457,11 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
                 "password until a new one is set."
             )
             % user.name,
-            ngettext(
+            format_plural(
                 "%(count)s connection will be closed.",
                 "%(count)s connections will be closed.",
                 user.connections,
-            )
-            % {"count": f"{user.connections:,}"},
+            ),
             _("The user's permissions and tags are kept."),
             _(
                 "Clients with a certificate for this user can still authenticate. Clear the user's "
@@ -512,12 +506,12 @@ class SignOutBrokerUser(AccessOperation[UserParameters]):
         if not user.connections:
             raise PreconditionFailed(_("User %s has no open connections.") % user.name)
         lines = (
-            ngettext(
+            format_plural(
                 "%(count)s connection of user %(user)s will be closed.",
                 "%(count)s connections of user %(user)s will be closed.",
                 user.connections,
-            )
-            % {"count": f"{user.connections:,}", "user": user.name},
+                user=user.name,
+            ),
             _("Unacked messages will be requeued and redelivered."),
         )
         warnings = (_("Most clients reconnect immediately. Disable the user to prevent this."),)
@@ -542,11 +536,12 @@ class SignOutBrokerUser(AccessOperation[UserParameters]):
         return len(problems) < len(result["connections"])
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        return ngettext(
+        return format_plural(
             "Closed %(count)s connection of user %(user)s.",
             "Closed %(count)s connections of user %(user)s.",
             result["closed"],
-        ) % {"count": f"{result['closed']:,}", "user": result["user"]}
+            user=result["user"],
+        )
 
 
 def _connection_ids(cluster: Cluster, user: str) -> list[str]:

@@ -14,8 +14,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.listing import ALL, all_rows
 from brokers.operations.base import WRITES_CLUSTER, OperationType, Plan, Report
 from brokers.operations.parameters import Internal, Name, Parameters
+from brokers.utils.translatable import format_plural, gettext_lazy
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, ngettext
 
 CLOSE_TIMEOUT_S: Final = 40.0
 """RabbitMQ lists an AMQP 1.0 connection as running for up to 30 s if the client does not answer the close frame."""
@@ -100,26 +100,27 @@ def _plan_lines(client: Client) -> Iterator[str]:
     if client.consumers:
         queues = sorted({row.queue for row in client.consumers})
         queue_names = ", ".join(queues[:4]) + (" …" if len(queues) > 4 else "")
-        yield ngettext(
+        yield format_plural(
             "Its %(count)s consumer will be canceled: %(queues)s.",
             "Its %(count)s consumers will be canceled: %(queues)s.",
             len(client.consumers),
-        ) % {"count": f"{len(client.consumers):,}", "queues": queue_names}
+            queues=queue_names,
+        )
     unacked = sum(row.unacked or 0 for row in client.channels)
     if unacked:
-        yield ngettext(
+        yield format_plural(
             "%(count)s unacked message will be requeued and redelivered.",
             "%(count)s unacked messages will be requeued and redelivered.",
             unacked,
-        ) % {"count": f"{unacked:,}"}
+        )
 
 
 def _plan_warnings(client: Client) -> Iterator[str]:
     unconfirmed = sum(row.unconfirmed or 0 for row in client.channels)
     if unconfirmed:
-        yield ngettext(
+        yield format_plural(
             "%(count)s message is unconfirmed. The publisher will not receive a confirm for it.",
             "%(count)s messages are unconfirmed. The publisher will not receive confirms for them.",
             unconfirmed,
-        ) % {"count": f"{unconfirmed:,}"}
+        )
     yield _("Most clients reconnect immediately. To prevent this, clear the user's permissions first.")

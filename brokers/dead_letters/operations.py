@@ -64,8 +64,8 @@ from brokers.operations.search_gaps import describe_search_gaps
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy, join_texts, ngettext
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, join_texts, ngettext
 
 MAX_BATCH_MESSAGES: Final = 2000
 """Max number of messages that one request to the broker redrives or discards."""
@@ -379,16 +379,14 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
 
     def summary(self, result: Mapping[str, Any]) -> str:
         done = result.get("done", 0)
-        text = ngettext("Redrove %(count)s message", "Redrove %(count)s messages", done) % {
-            "count": f"{done:,}"
-        }
+        text = format_plural("Redrove %(count)s message", "Redrove %(count)s messages", done)
         elsewhere = result.get("dead_lettered_elsewhere") or {}
         if returned := result.get("dead_lettered_again", 0) + sum(elsewhere.values()):
-            text += ngettext(
+            text += format_plural(
                 ", but %(count)s was dead-lettered again",
                 ", but %(count)s were dead-lettered again",
                 returned,
-            ) % {"count": f"{returned:,}"}
+            )
             if died := result.get("death_cause"):
                 text += _(" (%(reason)s in %(queue)s)") % died
             if elsewhere:

@@ -23,8 +23,8 @@ from brokers.operations.cluster_checks import (
     transfer_refusal,
 )
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, ngettext
 
 FAULTS: Final = {
     "transfer": gettext_lazy("Transfer leadership"),
@@ -130,11 +130,13 @@ def node_refusal(cluster: Cluster, snapshot: ClusterUpdate, name: str, fault: st
             "total": len(snapshot.nodes),
         }
     if stranded := [queue for queue in snapshot.queues if loses_majority(queue, name)]:
-        return ngettext(
+        return format_plural(
             "Without %(node)s, %(count)s queue would have no majority: %(example)s.",
             "Without %(node)s, %(count)s queues would have no majority, for example %(example)s.",
             len(stranded),
-        ) % {"node": name, "count": f"{len(stranded):,}", "example": queue_name(*stranded[0].key)}
+            node=name,
+            example=queue_name(*stranded[0].key),
+        )
     return cluster.signal_unsupported_reason(node, "pause" if fault == "pause" else "kill")
 
 
@@ -172,13 +174,14 @@ def plan_warnings(snapshot: ClusterUpdate, target: DrillTarget) -> Iterator[str]
         yield _("Leadership is not transferred back after the drill.")
     in_memory = [q for q in snapshot.queues if q.in_memory and q.leader in nodes]
     if in_memory and target.fault == "kill":
-        yield ngettext(
+        yield format_plural(
             "%(count)s queue exists only in the memory of one node and will be lost with its messages: "
             "%(example)s.",
             "%(count)s queues exist only in the memory of one node and will be lost with their messages, "
             "for example %(example)s.",
             len(in_memory),
-        ) % {"count": f"{len(in_memory):,}", "example": queue_name(*in_memory[0].key)}
+            example=queue_name(*in_memory[0].key),
+        )
     if target.fault == "kill":
         yield _("A killed node returns only if a supervisor such as mqconsole run restarts it.")
     if down := [node.name for node in snapshot.nodes if not node.running]:
@@ -467,12 +470,11 @@ class _Stage:
             if number % 20 == 0:
                 yield self._progress(
                     2,
-                    ngettext(
+                    format_plural(
                         "transferred leadership of %(count)s queue",
                         "transferred leadership of %(count)s queues",
                         number + 1,
-                    )
-                    % {"count": f"{number + 1:,}"},
+                    ),
                 )
         if len(refused) == 1 + len(self._affected_queues):
             raise RequestRejected(_("no leadership transfer succeeded; %s") % refused[0])

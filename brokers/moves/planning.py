@@ -23,8 +23,8 @@ from brokers.adapters.types import Queue
 from brokers.operations.cluster_checks import format_names
 from brokers.utils.formatting import duration
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, ngettext
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import ngettext
 
 SHOVEL_MESSAGES_PER_S: Final = 2500
 """Approximate throughput of one shovel."""
@@ -106,11 +106,11 @@ class TargetQueueSpec:
         else:
             yield _("Queue %(queue)s will be declared in %(cluster)s.") % values
         if self.bindings:
-            yield ngettext(
+            yield format_plural(
                 "%(count)s binding will be created at the destination.",
                 "%(count)s bindings will be created at the destination.",
                 len(self.bindings),
-            ) % {"count": f"{len(self.bindings):,}"}
+            )
         if self.exchanges:
             yield _("Missing exchanges will also be declared: %s.") % format_names(
                 [item.name for item in self.exchanges]

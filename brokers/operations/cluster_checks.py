@@ -11,8 +11,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
 from brokers.operations.base import PreconditionFailed
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import ngettext
 
 POLL_INTERVAL_S: Final = 0.4
 """Interval between progress checks."""
@@ -143,23 +143,26 @@ def majority_warnings(snapshot: ClusterUpdate, *nodes: str) -> Iterator[str]:
 def unavailable_queue_warnings(snapshot: ClusterUpdate, *nodes: str) -> Iterator[str]:
     """Yield a warning about the queues that are unavailable while the replicas on ``nodes`` are stopped."""
     if stranded := [queue for queue in snapshot.queues if loses_majority(queue, *nodes)]:
-        yield ngettext(
+        yield format_plural(
             "Without %(node)s, %(count)s queue has no majority and will be unavailable until the node "
             "returns: %(example)s.",
             "Without %(node)s, %(count)s queues have no majority and will be unavailable until the node "
             "returns: %(example)s.",
             len(stranded),
-        ) % {"node": ", ".join(nodes), "count": f"{len(stranded):,}", "example": format_queue_names(stranded)}
+            node=", ".join(nodes),
+            example=format_queue_names(stranded),
+        )
 
 
 def memory_warning(queues: Sequence[Queue]) -> str:
     """Return the warning about the in-memory queues that are lost when a node stops."""
-    return ngettext(
+    return format_plural(
         "%(count)s queue exists only in this node's memory and will be lost with its messages: %(example)s.",
         "%(count)s queues exist only in this node's memory and will be lost with their messages: "
         "%(example)s.",
         len(queues),
-    ) % {"count": f"{len(queues):,}", "example": format_queue_names(queues)}
+        example=format_queue_names(queues),
+    )
 
 
 class StallDetector:

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from brokers.adapters.interfaces.messages import MAX_DECODED_BYTES, MAX_JSON_BYTES, SearchGap
+from brokers.utils.translatable import format_plural
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import ngettext
 
 
 def describe_search_gaps(counts: Mapping[str, int]) -> tuple[str, ...]:
     """Return one sentence for each ``SearchGap`` in ``counts``, which maps it to a number of messages."""
     return tuple(
-        ngettext(
+        format_plural(
             "%(count)s message was not fully searched: %(reason)s.",
             "%(count)s messages were not fully searched: %(reason)s.",
             count,
+            reason=_reason(gap),
         )
-        % {"count": f"{count:,}", "reason": _reason(gap)}
         for gap, count in sorted(counts.items())
         if count
     )

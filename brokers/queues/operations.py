@@ -43,8 +43,8 @@ from brokers.utils import plurals
 from brokers.utils.authorization import Access
 from brokers.utils.formatting import size
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 
 class DeclareQueueParameters(QueueParameters):
@@ -146,30 +146,26 @@ class Purge(BulkOperation[QueuesParameters]):
                 next(unknown_count_warnings(queues), _("There are no ready messages to purge."))
             )
         lines = [
-            ngettext(
+            format_plural(
                 "%(count)s ready message (%(size)s) in %(queues)s will be discarded, along with any that "
                 "arrive before the purge.",
                 "%(count)s ready messages (%(size)s) in %(queues)s will be discarded, along with any that "
                 "arrive before the purge.",
                 ready,
-            )
-            % {
-                "count": f"{ready:,}",
-                "queues": describe_queues(queues),
-                "size": _total_size(queues),
-            },
+                queues=describe_queues(queues),
+                size=_total_size(queues),
+            ),
             _("The queues, their bindings and their consumers are not affected.")
             if len(queues) > 1
             else _("The queue, its bindings and its consumers are not affected."),
         ]
         if unacked:
             lines.append(
-                ngettext(
+                format_plural(
                     "%(count)s unacked message will not be purged.",
                     "%(count)s unacked messages will not be purged.",
                     unacked,
                 )
-                % {"count": f"{unacked:,}"}
             )
         warnings = [
             _("Purged messages are never delivered."),
@@ -259,12 +255,10 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         return _("%s still exists, or a client has declared it again.") % queue_name(*key)
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        queues = ngettext("Deleted %(count)s queue", "Deleted %(count)s queues", result["done"]) % {
-            "count": f"{result['done']:,}"
-        }
-        messages = ngettext(
+        queues = format_plural("Deleted %(count)s queue", "Deleted %(count)s queues", result["done"])
+        messages = format_plural(
             "including %(count)s ready message.", "including %(count)s ready messages.", result["count"]
-        ) % {"count": f"{result['count']:,}"}
+        )
         return queues + ", " + messages
 
 
@@ -290,11 +284,11 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
             .total
         )
         if bindings:
-            yield ngettext(
+            yield format_plural(
                 "%(count)s binding will also be deleted.",
                 "%(count)s bindings will also be deleted.",
                 bindings,
-            ) % {"count": f"{bindings:,}"}
+            )
     if "replay" not in cluster.unsupported_capabilities and (
         not (histories := cluster.histories()) or _has_history(histories, queues)
     ):
@@ -316,11 +310,11 @@ def _delete_warnings(queues: Sequence[Queue]) -> Iterator[str]:
     if any(queue.consumers is None or queue.publish_rate is None for queue in queues):
         yield _("The broker's statistics are incomplete. Clients may be publishing or consuming right now.")
     if consumers := sum(queue.consumers or 0 for queue in queues):
-        yield ngettext(
+        yield format_plural(
             "%(count)s consumer will be canceled. Its client must handle the cancellation.",
             "%(count)s consumers will be canceled. Their clients must handle the cancellation.",
             consumers,
-        ) % {"count": f"{consumers:,}"}
+        )
     if any(queue.publish_rate for queue in queues):
         yield _(
             "Clients are publishing to it now. Their messages will be unroutable, and will be "
@@ -357,12 +351,11 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
                 _("None of the selected queues has another replica that can become leader.")
             )
         lines = [
-            ngettext(
+            format_plural(
                 "Leadership of %(count)s queue will be transferred.",
                 "Leadership of %(count)s queues will be transferred.",
                 len(moving),
-            )
-            % {"count": f"{len(moving):,}"},
+            ),
             _describe_transfers(moving, target),
             _(
                 "Each queue pauses confirms and deliveries briefly, usually for less than 100 ms. Clients "

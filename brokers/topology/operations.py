@@ -42,8 +42,8 @@ from brokers.operations.routing_access import forwards_messages
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, Access
 from brokers.utils.formatting import duration
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 
 class ExchangeParameters(QueueParameters):
@@ -439,11 +439,12 @@ def _policy_lines(
     if params.apply_to == "exchanges":
         return
     names = ", ".join(queue_names[:MAX_LISTED_NAMES]) + (" …" if len(queue_names) > MAX_LISTED_NAMES else "")
-    yield ngettext(
+    yield format_plural(
         "Its pattern currently matches %(count)s queue: %(names)s.",
         "Its pattern currently matches %(count)s queues: %(names)s.",
         len(queue_names),
-    ) % {"count": f"{len(queue_names):,}", "names": names or _("none")}
+        names=names or _("none"),
+    )
 
 
 def _policy_warnings(
@@ -462,22 +463,21 @@ def _loss_warnings(losses: Sequence[PredictedLoss]) -> Iterator[str]:
     """Yield warnings about the messages and queues that a policy change would remove."""
     if dropping := [loss for loss in losses if loss.dropped]:
         count = sum(loss.dropped for loss in dropping)
-        yield ngettext(
+        yield format_plural(
             "%(count)s message in %(queues)s exceeds the limit and will be dropped immediately.",
             "%(count)s messages in %(queues)s exceed the limit and will be dropped immediately, oldest first.",
             count,
-        ) % {"count": f"{count:,}", "queues": describe_queues([loss.queue for loss in dropping])}
+            queues=describe_queues([loss.queue for loss in dropping]),
+        )
     if expiring := [loss for loss in losses if loss.expired]:
         count = sum(loss.expired for loss in expiring)
-        yield ngettext(
+        yield format_plural(
             "%(count)s message in %(queues)s will expire immediately: it is %(age)s old.",
             "Up to %(count)s messages in %(queues)s will expire immediately: the oldest is %(age)s old.",
             count,
-        ) % {
-            "count": f"{count:,}",
-            "queues": describe_queues([loss.queue for loss in expiring]),
-            "age": duration(max(loss.queue.oldest_age or 0 for loss in expiring)),
-        }
+            queues=describe_queues([loss.queue for loss in expiring]),
+            age=duration(max(loss.queue.oldest_age or 0 for loss in expiring)),
+        )
     if dead_lettering := [loss.queue for loss in (*dropping, *expiring) if loss.dead_lettered]:
         yield _("The messages in %s will be dead-lettered.") % describe_queues(
             list(dict.fromkeys(dead_lettering))
@@ -511,12 +511,11 @@ class DeletePolicy(OperationType[PolicyParameters]):
         if policy is None:
             raise PreconditionFailed(_("Policy %s does not exist.") % params.name)
         lines = [
-            ngettext(
+            format_plural(
                 "The policy applies to %(count)s queue. The next matching policy, if any, will replace it.",
                 "The policy applies to %(count)s queues. The next matching policy, if any, will replace it.",
                 policy.queues,
-            )
-            % {"count": f"{policy.queues:,}"},
+            ),
             _("Its settings (%s) will stop applying immediately.") % ", ".join(policy.definition),
         ]
         matcher = cluster.topology().policy_matcher()

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from brokers.utils.translatable import ngettext
+from brokers.utils.translatable import format_plural
 
 
 def messages(count: int) -> str:
-    return ngettext("%(count)s message", "%(count)s messages", count) % {"count": f"{count:,}"}
+    return format_plural("%(count)s message", "%(count)s messages", count)
 
 
 def discarded(count: int) -> str:
     """Return a sentence that reports ``count`` discarded messages."""
-    return ngettext("Discarded %(count)s message.", "Discarded %(count)s messages.", count) % {
-        "count": f"{count:,}"
-    }
+    return format_plural("Discarded %(count)s message.", "Discarded %(count)s messages.", count)
 
 
 def queues(count: int) -> str:
-    return ngettext("%(count)s queue", "%(count)s queues", count) % {"count": f"{count:,}"}
+    return format_plural("%(count)s queue", "%(count)s queues", count)
 
 
 def backups(count: int) -> str:
-    return ngettext("%(count)s backup", "%(count)s backups", count) % {"count": f"{count:,}"}
+    return format_plural("%(count)s backup", "%(count)s backups", count)
 
 
 def definitions(count: int) -> str:
-    return ngettext("%(count)s definition", "%(count)s definitions", count) % {"count": f"{count:,}"}
+    return format_plural("%(count)s definition", "%(count)s definitions", count)

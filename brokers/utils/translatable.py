@@ -99,6 +99,11 @@ def ngettext(singular: str, plural: str, number: int) -> str:
     return _from_source({"text": singular, "many": plural, "number": number})
 
 
+def format_plural(singular: str, plural: str, count: int, **values: object) -> str:
+    """Translate like ``ngettext``, and fill in ``values`` and ``%(count)s``, which gets thousands separators."""
+    return ngettext(singular, plural, count) % {"count": f"{count:,}", **values}
+
+
 gettext_lazy = lazy(gettext, str)
 """Like Django's ``gettext_lazy``. ``str()`` converts the result to a ``Text``."""
 

@@ -48,7 +48,7 @@ from brokers.utils import plurals
 from brokers.utils.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.utils.formatting import duration, format_utc, size
 from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext, gettext_lazy, ngettext
+from brokers.utils.translatable import format_plural, gettext, gettext_lazy, ngettext
 from brokers.utils.translatable import gettext as _
 
 MAX_LISTED_QUEUES: Final = 5
@@ -145,13 +145,12 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             lines.append(gettext("The backup includes the console's database."))
         if delayed:
             lines.append(
-                ngettext(
+                format_plural(
                     "Messages waiting in %(count)s delayed exchange will be saved with their delivery times.",
                     "Messages waiting in %(count)s delayed exchanges will be saved with their delivery "
                     "times.",
                     delayed,
                 )
-                % {"count": f"{delayed:,}"}
             )
         warnings = list(_exclusion_warnings(excluded, uses_history=uses_history))
         if leaderless := [key for key, source in included.items() if source.leader is None]:
@@ -228,11 +227,11 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             "stored": size(result["stored"]),
         }
         if result["removed_messages"]:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "%(count)s message was settled and removed before it could be read.",
                 "%(count)s messages were settled and removed before they could be read.",
                 result["removed_messages"],
-            ) % {"count": f"{result['removed_messages']:,}"}
+            )
         if result.get("converted"):
             text += " " + _("Note: %s") % conversion_notice(result["converted"])
         return text
@@ -395,11 +394,11 @@ class AdoptBackups(OperationType[AdoptBackupsParameters]):
 
     def summary(self, result: Mapping[str, Any]) -> str:
         count = len(result["backups"])
-        return ngettext(
+        return format_plural(
             "Adopted %(count)s backup. It can now be restored and verified.",
             "Adopted %(count)s backups. They can now be restored and verified.",
             count,
-        ) % {"count": f"{count:,}"}
+        )
 
 
 def adoption_target(names: Sequence[str]) -> str:
@@ -524,18 +523,16 @@ def recovered_backup_name(row: models.Cluster, point: RecoveryPoint) -> str:
 
 
 def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, idle_s: float) -> Iterator[str]:
-    yield ngettext(
+    yield format_plural(
         "The state of %(count)s queue and all definitions at %(timestamp)s, the latest archived point up to "
         "the requested time, will be saved as backup %(name)s in %(store)s.",
         "The state of %(count)s queues and all definitions at %(timestamp)s, the latest archived point up to "
         "the requested time, will be saved as backup %(name)s in %(store)s.",
         len(queues),
-    ) % {
-        "count": f"{len(queues):,}",
-        "timestamp": format_utc(point.moment),
-        "name": name,
-        "store": Store().url,
-    }
+        timestamp=format_utc(point.moment),
+        name=name,
+        store=Store().url,
+    )
     stored = sum(base.stored for track in queues if (base := track.base) is not None)
     yield gettext(
         "The base snapshots (%(size)s stored) and all later changes will be read, verified and applied. "
@@ -573,13 +570,14 @@ def recovery_warnings(
     row: models.Cluster, archived: ArchiveReader, point: RecoveryPoint, *, is_whole_cluster: bool
 ) -> Iterator[str]:
     if point.missing and is_whole_cluster:
-        yield ngettext(
+        yield format_plural(
             "%(count)s queue (%(first)s) will be skipped because its first base snapshot was incomplete at "
             "that time.",
             "%(count)s queues, including %(first)s, will be skipped because their first base snapshots "
             "were incomplete at that time.",
             len(point.missing),
-        ) % {"count": f"{len(point.missing):,}", "first": point.missing[0][1]}
+            first=point.missing[0][1],
+        )
     if archived.cluster_name != row.name:
         yield gettext("This archive belongs to another cluster (%(name)s).") % {"name": archived.cluster_name}
 

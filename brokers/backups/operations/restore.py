@@ -45,7 +45,7 @@ from brokers.operations.risks import Risk, is_accepted, risk_refusal, risks_of_a
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, Access
 from brokers.utils.formatting import size
-from brokers.utils.translatable import gettext, gettext_lazy, ngettext
+from brokers.utils.translatable import format_plural, gettext, gettext_lazy, ngettext
 
 CHECKPOINT_INTERVAL_BYTES: Final = 8 << 20
 CHECKPOINT_INTERVAL_S: Final = 1.0
@@ -273,11 +273,11 @@ class Restore(MessageTransfer[RestoreParameters]):
             "created": plurals.definitions(result["created"]),
         }
         if result["refused"]:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "%(count)s message was rejected by a full queue.",
                 "%(count)s messages were rejected by full queues.",
                 result["refused"],
-            ) % {"count": f"{result['refused']:,}"}
+            )
         if result.get("missing"):
             text += " " + gettext("Could not be created: %s.") % plurals.definitions(len(result["missing"]))
         if result["conflicts"]:
@@ -440,16 +440,14 @@ def target_warnings(
     target_queues = [existing[target] for target in targets if len(target) == 2 and target in existing]
     non_empty = [queue for queue in target_queues if queue.messages]
     if non_empty:
-        yield ngettext(
+        yield format_plural(
             "%(count)s of these queues already holds messages (%(messages)s). Restored messages are "
             "appended, even if they are still in the queue.",
             "%(count)s of these queues already hold messages (%(messages)s). Restored messages are "
             "appended, even if they are still in the queue.",
             len(non_empty),
-        ) % {
-            "count": f"{len(non_empty):,}",
-            "messages": f"{sum(queue.messages or 0 for queue in non_empty):,}",
-        }
+            messages=f"{sum(queue.messages or 0 for queue in non_empty):,}",
+        )
     if any(queue.consumers for queue in target_queues):
         yield gettext("The queues have consumers, which will receive the restored messages immediately.")
 
@@ -474,8 +472,9 @@ def _history_warnings(queues: Sequence[SavedQueue], params: RestoreParameters) -
 
 def _missing_queue_warnings(manifest: Manifest) -> Iterator[str]:
     if left_out := [row for row in manifest.left_out if not row.unavailable]:
-        yield ngettext(
+        yield format_plural(
             "The messages of %(count)s queue are not in this backup: %(first)s.",
             "The messages of %(count)s queues are not in this backup: %(first)s and others.",
             len(left_out),
-        ) % {"count": f"{len(left_out):,}", "first": left_out[0].name}
+            first=left_out[0].name,
+        )

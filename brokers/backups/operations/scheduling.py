@@ -19,8 +19,8 @@ from brokers.models import Archive, BackupSchedule
 from brokers.operations.base import WRITES_CLUSTER, OperationType, Plan, PreconditionFailed, Report
 from brokers.operations.parameters import ClusterParameters, Internal, Name, NonNegativeInt
 from brokers.utils.formatting import duration
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 SCHEDULE_LIMITS: Final = {
     "every": (gettext_lazy("Backup interval (minutes)"), 5, 60 * 24 * 31),
@@ -161,11 +161,11 @@ def schedule_warnings(row: models.Cluster, params: BackupScheduleParameters) -> 
     if any(getattr(after, name) < getattr(before, name) for name in RETENTION_FIELDS):
         completed = list(row.backups.filter(completed__isnull=False, scheduled=True))
         expired_count = len(expired(completed, *(getattr(after, name) for name in RETENTION_FIELDS)))
-        yield ngettext(
+        yield format_plural(
             "Retention is reduced: %(count)s existing backup will be permanently deleted within minutes.",
             "Retention is reduced: %(count)s existing backups will be permanently deleted within minutes.",
             expired_count,
-        ) % {"count": f"{expired_count:,}"}
+        )
 
 
 def _postponement_warnings(before: BackupSchedule, after: BackupSchedule) -> Iterator[str]:

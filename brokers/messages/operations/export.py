@@ -40,8 +40,8 @@ from brokers.utils import plurals
 from brokers.utils.authorization import SELECTED_QUEUES, Access
 from brokers.utils.encrypted_fields import mask_secrets
 from brokers.utils.formatting import duration, size
+from brokers.utils.translatable import format_plural, gettext_lazy, ngettext
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, ngettext
 
 PAGE_SIZE: Final = 200
 """Max messages per request to the broker, which returns fewer if they are large."""
@@ -186,11 +186,12 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
         }
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        text = ngettext(
+        text = format_plural(
             "Exported %(count)s message (%(size)s).",
             "Exported %(count)s messages (%(size)s).",
             result["done"],
-        ) % {"count": f"{result['done']:,}", "size": size(result["bodies"])}
+            size=size(result["bodies"]),
+        )
         if result["left"]:
             text += (
                 " "

@@ -39,8 +39,8 @@ from brokers.operations.parameters import Name, QueueParameters, TransferParamet
 from brokers.operations.risks import Risk, risk_refusal, risks_of_alterations
 from brokers.utils import plurals
 from brokers.utils.formatting import size
+from brokers.utils.translatable import format_plural, gettext_lazy
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, ngettext
 
 
 class ImportParameters(TransferParameters, QueueParameters):
@@ -162,11 +162,11 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
     def summary(self, result: Mapping[str, Any]) -> str:
         text = _("Imported %s.") % plurals.messages(result["written"])
         if result["refused"]:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "%(count)s message was rejected by a full queue.",
                 "%(count)s messages were rejected by full queues.",
                 result["refused"],
-            ) % {"count": f"{result['refused']:,}"}
+            )
         return text
 
 

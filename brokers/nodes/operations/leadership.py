@@ -38,8 +38,8 @@ from brokers.operations.parameters import Name, Parameters, QueueParameters
 from brokers.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.utils.formatting import millis
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, ngettext
 
 LAG_WARNING_ENTRIES: Final = 10_000
 """A replica this many entries behind makes the queue wait noticeably while it catches up."""
@@ -141,11 +141,11 @@ def _describe_lag(replica: Replica) -> str:
         return _("does not report its lag")
     if replica.lag == 0:
         return _("is up to date")
-    return ngettext(
+    return format_plural(
         "is %(count)s entry behind and will catch up first",
         "is %(count)s entries behind and will catch up first",
         replica.lag,
-    ) % {"count": f"{replica.lag:,}"}
+    )
 
 
 def _describe_downtime(row: models.Cluster) -> str:
@@ -212,12 +212,11 @@ class Rebalance(BackgroundOperation[Parameters]):
             raise PreconditionFailed(_("Queue leaders are already balanced."))
         count = len(balance.moves)
         lines = [
-            ngettext(
+            format_plural(
                 "Leadership of %(count)s queue will be transferred.",
                 "Leadership of %(count)s queues will be transferred.",
                 count,
-            )
-            % {"count": f"{count:,}"},
+            ),
             _distribution(balance),
             _(
                 "Each queue pauses confirms and deliveries briefly, usually for less than 100 ms. Clients "
@@ -261,9 +260,9 @@ class Rebalance(BackgroundOperation[Parameters]):
 
     def summary(self, result: Mapping[str, Any]) -> str:
         moved = int(result["moved"])
-        return ngettext(
+        return format_plural(
             "Transferred leadership of %(count)s queue.", "Transferred leadership of %(count)s queues.", moved
-        ) % {"count": f"{moved:,}"}
+        )
 
 
 class AutoRebalanceParameters(Parameters):

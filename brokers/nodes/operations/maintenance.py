@@ -44,8 +44,8 @@ from brokers.operations.cluster_checks import (
 from brokers.operations.parameters import Internal, NodeParameters
 from brokers.utils.formatting import duration
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 
 class DrainNodeParameters(NodeParameters):
@@ -120,17 +120,18 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
                 yield _("%s has no leader.") % queue_name(*queue.key)
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        text = ngettext(
+        text = format_plural(
             "Drained %(node)s and transferred leadership of %(count)s queue.",
             "Drained %(node)s and transferred leadership of %(count)s queues.",
             result["moved"],
-        ) % {"node": result["node"], "count": f"{result['moved']:,}"}
+            node=result["node"],
+        )
         if result["stuck"]:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "Leadership of %(count)s queue could not be transferred.",
                 "Leadership of %(count)s queues could not be transferred.",
                 result["stuck"],
-            ) % {"count": f"{result['stuck']:,}"}
+            )
         return str(text)
 
 
@@ -189,7 +190,7 @@ def _drain_refusal(snapshot: ClusterUpdate, node: Node) -> str:
 def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replicas: bool) -> Iterator[str]:
     led = [queue for queue in queues_led_by(snapshot, name) if not stops_replicas or queue.type != "stream"]
     if led:
-        yield ngettext(
+        yield format_plural(
             "%(node)s will transfer leadership of %(count)s queue to another node. The queue pauses "
             "confirms and deliveries briefly, usually for less than 100 ms. Publishers receive no "
             "errors.",
@@ -197,7 +198,8 @@ def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replic
             "confirms and deliveries briefly, usually for less than 100 ms. Publishers receive no "
             "errors.",
             len(led),
-        ) % {"node": name, "count": f"{len(led):,}"}
+            node=name,
+        )
     elif not stops_replicas:
         yield _("%s currently leads no queues.") % name
     if stops_replicas:
@@ -220,19 +222,19 @@ def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replic
     if not count:
         yield _("It has no client connections.")
     elif clients:
-        yield ngettext(
+        yield format_plural(
             "Its %(count)s connection will then be closed with code 320, and new connections will be "
             "refused. Clients need the address of another node.",
             "Its %(count)s connections will then be closed with code 320, and new connections will be "
             "refused. Clients need the address of another node.",
             count,
-        ) % {"count": f"{count:,}"}
+        )
     else:
-        yield ngettext(
+        yield format_plural(
             "Its %(count)s connection stays open until the node is stopped.",
             "Its %(count)s connections stay open until the node is stopped.",
             count,
-        ) % {"count": f"{count:,}"}
+        )
 
 
 def _drain_warnings(snapshot: ClusterUpdate, name: str, stops_replicas: bool) -> Iterator[str]:
@@ -246,20 +248,22 @@ def _drain_warnings(snapshot: ClusterUpdate, name: str, stops_replicas: bool) ->
         if eligible.isdisjoint(r.node for r in queue.replicas)
     ]
     if stuck:
-        yield ngettext(
+        yield format_plural(
             "It will remain the leader of %(count)s queue that has no other available replica: %(example)s.",
             "It will remain the leader of %(count)s queues that have no other available replica: "
             "%(example)s.",
             len(stuck),
-        ) % {"count": f"{len(stuck):,}", "example": format_queue_names(stuck)}
+            example=format_queue_names(stuck),
+        )
     if in_memory := in_memory_queues(snapshot.queues, name):
-        yield ngettext(
+        yield format_plural(
             "%(count)s queue exists only in this node's memory and will be lost when the node stops: "
             "%(example)s.",
             "%(count)s queues exist only in this node's memory and will be lost when the node stops: "
             "%(example)s.",
             len(in_memory),
-        ) % {"count": f"{len(in_memory):,}", "example": format_queue_names(in_memory)}
+            example=format_queue_names(in_memory),
+        )
     if unreplicated := [
         queue
         for queue in snapshot.queues
@@ -364,20 +368,21 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
 
 def _restart_lines(snapshot: ClusterUpdate, node: Node) -> Iterator[str]:
     led = len(queues_led_by(snapshot, node.name))
-    yield ngettext(
+    yield format_plural(
         "%(node)s will transfer leadership of %(count)s queue, as in a drain, and then restart.",
         "%(node)s will transfer leadership of %(count)s queues, as in a drain, and then restart.",
         led,
-    ) % {"node": node.name, "count": f"{led:,}"}
+        node=node.name,
+    )
     count = node.connections or 0
     if count:
-        yield ngettext(
+        yield format_plural(
             "Its %(count)s connection will be closed with code 320. The client must reconnect, preferably "
             "to another node.",
             "Its %(count)s connections will be closed with code 320. The clients must reconnect, "
             "preferably to another node.",
             count,
-        ) % {"count": f"{count:,}"}
+        )
     yield _("Its replicas are offline during the restart and catch up automatically afterward.")
     yield _("No confirmed messages will be lost.")
     if node.uptime is not None:

@@ -52,8 +52,8 @@ from brokers.operations.parameters import Internal, Name, NodeParameters, Parame
 from brokers.utils.formatting import size
 from brokers.utils.generators import map_yields
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 
 class ChangeReplicasParameters(QueueParameters):
@@ -140,11 +140,12 @@ def catch_up_note(node: str, lag: int | None) -> str:
     """Return the progress note for a new replica."""
     if lag is None:
         return _("%s is starting to catch up") % node
-    return ngettext(
+    return format_plural(
         "%(node)s is catching up: %(count)s entry behind",
         "%(node)s is catching up: %(count)s entries behind",
         lag,
-    ) % {"node": node, "count": f"{lag:,}"}
+        node=node,
+    )
 
 
 def _replica_refusal(snapshot: ClusterUpdate, queue: Queue, add: str | None, remove: str | None) -> str:
@@ -411,9 +412,9 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
         stall_detector = StallDetector(_("%s has transferred no leadership") % name)
         while not (status := cluster.node_control().drain_status(name)).done:
             stall_detector.observe(status.leaders)
-            note = ngettext(
+            note = format_plural(
                 "%(count)s leader to transfer", "%(count)s leaders to transfer", status.leaders
-            ) % {"count": f"{status.leaders:,}"}
+            )
             yield Step(dict(job.cursor), job.cursor.get("moved", 0), None, 0, note)
             time.sleep(POLL_INTERVAL_S)
 
@@ -421,11 +422,12 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
         return {"moved": cursor.get("moved", 0), "shrunk": cursor.get("shrunk", 0)}
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        return ngettext(
+        return format_plural(
             "Removed %(node)s from the cluster and moved the replicas of %(count)s queue.",
             "Removed %(node)s from the cluster and moved the replicas of %(count)s queues.",
             result["moved"],
-        ) % {"node": result["node"], "count": f"{result['moved']:,}"}
+            node=result["node"],
+        )
 
 
 def _removal_problems(snapshot: ClusterUpdate, nodes: Iterable[str]) -> Iterator[str]:
@@ -540,23 +542,24 @@ def _membership_lines(snapshot: ClusterUpdate, name: str, hosted: list[Queue]) -
         yield _("%s will transfer leadership of its queues. Clients receive no errors.") % name
     moving = [queue for queue in hosted if _has_target(snapshot, name, queue)]
     if moving:
-        yield ngettext(
+        yield format_plural(
             "%(count)s queue will get a replica on another node, which must catch up before the old one is "
             "removed.",
             "%(count)s queues will get a replica on another node, %(batch_size)s at a time. Each must catch up "
             "before the old one is removed.",
             len(moving),
-        ) % {"count": f"{len(moving):,}", "batch_size": MOVE_BATCH_SIZE}
+            batch_size=MOVE_BATCH_SIZE,
+        )
     if not hosted:
         yield _("It hosts no queue replicas.")
     count = (node.connections if node else 0) or 0
     yield _("It will then leave the cluster permanently and stop. Its data directory is not deleted.")
     if count:
-        yield ngettext(
+        yield format_plural(
             "Its %(count)s connection will be closed. Clients need the address of another node.",
             "Its %(count)s connections will be closed. Clients need the address of another node.",
             count,
-        ) % {"count": f"{count:,}"}
+        )
     remaining = len(snapshot.nodes) - 1
     yield _(
         "The cluster will have %(left)s nodes and need %(majority)s of them to confirm and deliver messages."
@@ -569,13 +572,14 @@ def _membership_lines(snapshot: ClusterUpdate, name: str, hosted: list[Queue]) -
 def removal_warnings(snapshot: ClusterUpdate, name: str, hosted: list[Queue]) -> Iterator[str]:
     shrinking = [queue for queue in hosted if not _has_target(snapshot, name, queue)]
     if shrinking:
-        yield ngettext(
+        yield format_plural(
             "%(count)s queue already has a replica on every other node and will have one replica fewer: "
             "%(example)s.",
             "%(count)s queues already have a replica on every other node and will have one replica fewer: "
             "%(example)s.",
             len(shrinking),
-        ) % {"count": f"{len(shrinking):,}", "example": format_queue_names(shrinking)}
+            example=format_queue_names(shrinking),
+        )
     if in_memory := in_memory_queues(snapshot.queues, name):
         yield memory_warning(in_memory)
     if len(snapshot.nodes) - 1 < 3:
@@ -617,16 +621,13 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
                 _("The replicas are already spread as widely as the running nodes allow.")
             )
         lines = (
-            ngettext(
+            format_plural(
                 "Replicas of %(count)s queue will be added or moved to other machines or zones: %(example)s.",
                 "Replicas of %(count)s queues will be added or moved to other machines or zones: "
                 "%(example)s.",
                 len(moves),
-            )
-            % {
-                "count": f"{len(moves):,}",
-                "example": format_names([queue_name(m.vhost, m.name) for m in moves]),
-            },
+                example=format_names([queue_name(m.vhost, m.name) for m in moves]),
+            ),
             _("Each new replica catches up before an old one is removed."),
             _("Publishers and consumers are not affected, and no messages will be lost."),
         )

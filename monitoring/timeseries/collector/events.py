@@ -14,8 +14,8 @@ from brokers.adapters.types import Queue
 from brokers.models import Cluster, Event
 from brokers.utils.formatting import duration, millis
 from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_noop
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop, ngettext
 from monitoring.models.series import LatestValues
 from monitoring.timeseries import latest
 from monitoring.timeseries.collector.outages import Outage, OutageTracker
@@ -117,20 +117,21 @@ def _record_outage(cluster: Cluster, outage: Outage) -> None:
     if outage.failed_over:
         count = len(outage.failed_over)
         if outage.max_unavailable_ms is None:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "%(count)s queue elected a new leader.", "%(count)s queues elected new leaders.", count
-            ) % {"count": f"{count:,}"}
+            )
         else:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "%(count)s queue elected a new leader within %(time)s.",
                 "%(count)s queues elected new leaders within %(time)s.",
                 count,
-            ) % {"count": f"{count:,}", "time": millis(outage.max_unavailable_ms)}
+                time=millis(outage.max_unavailable_ms),
+            )
     if outage.leaderless:
         count = len(outage.leaderless)
-        text += " " + ngettext("%(count)s queue had no leader.", "%(count)s queues had no leader.", count) % {
-            "count": f"{count:,}"
-        }
+        text += " " + format_plural(
+            "%(count)s queue had no leader.", "%(count)s queues had no leader.", count
+        )
     started = _to_datetime(outage.since)
     event = Event.objects.filter(**lookup, started=started).first() or Event(**lookup, started=started)
     # Do not overwrite the effects that a previous collector may have recorded.
@@ -191,9 +192,7 @@ def _client_event(cluster: Cluster, action: ClientAction) -> Event:
         resource = RESOURCE_TEXTS[action.resource].format(name=action.target, vhost=action.vhost)
         text = API_CHANGE_TEXTS[action.act].format(who=client, resource=resource)
     if action.messages:
-        text += ngettext(", with %(count)s message", ", with %(count)s messages", action.messages) % {
-            "count": f"{action.messages:,}"
-        }
+        text += format_plural(", with %(count)s message", ", with %(count)s messages", action.messages)
     is_destructive = action.act in ("deleted", "purged")
     severity = Event.Severity.WARNING if is_destructive else Event.Severity.INFO
     return Event(
