@@ -2,19 +2,17 @@
 
 from django.urls import path
 
-from brokers.connections.views import (
-    AllConsumersPage,
-    ChannelsPage,
-    CloseConnectionView,
-    ConnectionPage,
-    ConnectionsPage,
-)
+from brokers.connections import views
 from brokers.ui.base import view_for_page
 
 urlpatterns = [
-    path("connections/", view_for_page(ConnectionsPage), name="connections"),
-    path("connections/channels/", view_for_page(ChannelsPage), name="channels"),
-    path("connections/consumers/", view_for_page(AllConsumersPage), name="consumers"),
-    path("connections/of/<name:connection>/", view_for_page(ConnectionPage), name="connection"),
-    path("connections/of/<name:connection>/close/", CloseConnectionView.as_view(), name="connection-close"),
+    path("connections/", view_for_page(views.ConnectionsPage), name="connections"),
+    path("connections/channels/", view_for_page(views.ChannelsPage), name="channels"),
+    path("connections/consumers/", view_for_page(views.AllConsumersPage), name="consumers"),
+    path("connections/of/<name:connection>/", view_for_page(views.ConnectionPage), name="connection"),
+    path(
+        "connections/of/<name:connection>/close/",
+        views.CloseConnectionView.as_view(),
+        name="connection-close",
+    ),
 ]

@@ -2,58 +2,25 @@
 
 from django.urls import path
 
-from brokers.messages.views.browse import GetAndRequeueView, MessagesView, QueueMessageView
-from brokers.messages.views.history import (
-    DisableHistoryView,
-    EnableHistoryView,
-    QueueHistoryView,
-    ReplayView,
-    RetainedMessageView,
-)
-from brokers.messages.views.imports import ImportMessagesView, UploadMessagesView
-from brokers.messages.views.publish import ExchangePublishView, PublishView
-from brokers.messages.views.tail import ExchangeTailPage, QueueTailPage
+from brokers.messages.views import browse, history, imports, publish, tail
 from brokers.ui.base import view_for_page
 
+_QUEUE = "queues/<name:vhost>/<name:name>"
+_EXCHANGE = "topology/exchanges/of/<name:vhost>/<name:name>"
+
 urlpatterns = [
-    path("queues/<name:vhost>/<name:name>/messages/", MessagesView.as_view(), name="queue-messages"),
-    path(
-        "queues/<name:vhost>/<name:name>/messages/get/",
-        GetAndRequeueView.as_view(),
-        name="queue-fetch-messages",
-    ),
-    path(
-        "queues/<name:vhost>/<name:name>/messages/<int:position>/",
-        QueueMessageView.as_view(),
-        name="queue-message",
-    ),
-    path("queues/<name:vhost>/<name:name>/tail/", view_for_page(QueueTailPage), name="queue-tail"),
-    path(
-        "topology/exchanges/of/<name:vhost>/<name:name>/tail/",
-        view_for_page(ExchangeTailPage),
-        name="exchange-tail",
-    ),
-    path("queues/<name:vhost>/<name:name>/publish/", PublishView.as_view(), name="queue-publish"),
-    path(
-        "topology/exchanges/of/<name:vhost>/<name:name>/publish/",
-        ExchangePublishView.as_view(),
-        name="exchange-publish",
-    ),
-    path("queues/<name:vhost>/<name:name>/upload/", UploadMessagesView.as_view(), name="queue-upload"),
-    path("queues/<name:vhost>/<name:name>/import/", ImportMessagesView.as_view(), name="queue-import"),
-    path("queues/<name:vhost>/<name:name>/history/", QueueHistoryView.as_view(), name="queue-history"),
-    path(
-        "queues/<name:vhost>/<name:name>/history/<int:position>/",
-        RetainedMessageView.as_view(),
-        name="retained-message",
-    ),
-    path(
-        "queues/<name:vhost>/<name:name>/history/enable/", EnableHistoryView.as_view(), name="history-enable"
-    ),
-    path(
-        "queues/<name:vhost>/<name:name>/history/disable/",
-        DisableHistoryView.as_view(),
-        name="history-disable",
-    ),
-    path("queues/<name:vhost>/<name:name>/replay/", ReplayView.as_view(), name="replay"),
+    path(f"{_QUEUE}/messages/", browse.MessagesView.as_view(), name="queue-messages"),
+    path(f"{_QUEUE}/messages/get/", browse.GetAndRequeueView.as_view(), name="queue-fetch-messages"),
+    path(f"{_QUEUE}/messages/<int:position>/", browse.QueueMessageView.as_view(), name="queue-message"),
+    path(f"{_QUEUE}/tail/", view_for_page(tail.QueueTailPage), name="queue-tail"),
+    path(f"{_EXCHANGE}/tail/", view_for_page(tail.ExchangeTailPage), name="exchange-tail"),
+    path(f"{_QUEUE}/publish/", publish.PublishView.as_view(), name="queue-publish"),
+    path(f"{_EXCHANGE}/publish/", publish.ExchangePublishView.as_view(), name="exchange-publish"),
+    path(f"{_QUEUE}/upload/", imports.UploadMessagesView.as_view(), name="queue-upload"),
+    path(f"{_QUEUE}/import/", imports.ImportMessagesView.as_view(), name="queue-import"),
+    path(f"{_QUEUE}/history/", history.QueueHistoryView.as_view(), name="queue-history"),
+    path(f"{_QUEUE}/history/<int:position>/", history.RetainedMessageView.as_view(), name="retained-message"),
+    path(f"{_QUEUE}/history/enable/", history.EnableHistoryView.as_view(), name="history-enable"),
+    path(f"{_QUEUE}/history/disable/", history.DisableHistoryView.as_view(), name="history-disable"),
+    path(f"{_QUEUE}/replay/", history.ReplayView.as_view(), name="replay"),
 ]

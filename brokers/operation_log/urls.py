@@ -2,20 +2,14 @@
 
 from django.urls import path
 
-from brokers.operation_log.views import (
-    ExportDownloadView,
-    OperationControlView,
-    OperationPage,
-    OperationsExportView,
-    OperationsPage,
-)
+from brokers.operation_log import views
 from brokers.ui.base import view_for_page
 
 urlpatterns = [
-    path("operations/", view_for_page(OperationsPage), name="operations"),
-    path("operations/export.csv", OperationsExportView.as_view(), name="operations-csv"),
-    path("operations/export.jsonl", OperationsExportView.as_view(as_json=True), name="operations-json"),
-    path("operations/<int:pk>/", view_for_page(OperationPage), name="operation"),
-    path("operations/<int:pk>/messages.jsonl", ExportDownloadView.as_view(), name="export-download"),
-    path("operations/<int:pk>/control/", OperationControlView.as_view(), name="operation-control"),
+    path("operations/", view_for_page(views.OperationsPage), name="operations"),
+    path("operations/export.csv", views.OperationsExportView.as_view(), name="operations-csv"),
+    path("operations/export.jsonl", views.OperationsExportView.as_view(as_json=True), name="operations-json"),
+    path("operations/<int:pk>/", view_for_page(views.OperationPage), name="operation"),
+    path("operations/<int:pk>/messages.jsonl", views.ExportDownloadView.as_view(), name="export-download"),
+    path("operations/<int:pk>/control/", views.OperationControlView.as_view(), name="operation-control"),
 ]

@@ -3,29 +3,29 @@
 from django.urls import path
 
 from brokers.ui.base import view_for_page
-from monitoring.notifications.views.channels import (
-    ChannelDeleteView,
-    ChannelFormView,
-    ChannelSwitchView,
-    ChannelTestView,
-    NotificationChannelsPage,
-)
-from monitoring.notifications.views.deliveries import DeliveriesPage, RetryView
-from monitoring.notifications.views.routes import RouteDeleteView, RouteFormView, RoutesPage
+from monitoring.notifications.views import channels, deliveries, routes
 
 urlpatterns = [
-    path("settings/channels/", view_for_page(NotificationChannelsPage), name="alert-channels"),
-    path("settings/channels/add/<slug:kind>/", ChannelFormView.as_view(), name="channel-add"),
-    path("settings/channels/of/<int:pk>/", ChannelFormView.as_view(), name="channel"),
-    path("settings/channels/of/<int:pk>/test/", ChannelTestView.as_view(), name="channel-test"),
-    path("settings/channels/of/<int:pk>/toggle/", ChannelSwitchView.as_view(), name="channel-toggle"),
-    path("settings/channels/of/<int:pk>/delete/", ChannelDeleteView.as_view(), name="channel-delete"),
-    path("settings/channels/routes/", view_for_page(RoutesPage), name="alert-routes"),
-    path("settings/channels/routes/add/", RouteFormView.as_view(), name="alert-route-add"),
-    path("settings/channels/routes/of/<int:pk>/", RouteFormView.as_view(), name="alert-route"),
+    path("settings/channels/", view_for_page(channels.NotificationChannelsPage), name="alert-channels"),
+    path("settings/channels/add/<slug:kind>/", channels.ChannelFormView.as_view(), name="channel-add"),
+    path("settings/channels/of/<int:pk>/", channels.ChannelFormView.as_view(), name="channel"),
+    path("settings/channels/of/<int:pk>/test/", channels.ChannelTestView.as_view(), name="channel-test"),
     path(
-        "settings/channels/routes/of/<int:pk>/delete/", RouteDeleteView.as_view(), name="alert-route-delete"
+        "settings/channels/of/<int:pk>/toggle/", channels.ChannelSwitchView.as_view(), name="channel-toggle"
     ),
-    path("settings/channels/log/", view_for_page(DeliveriesPage), name="deliveries"),
-    path("settings/channels/log/of/<int:pk>/retry/", RetryView.as_view(), name="notification-retry"),
+    path(
+        "settings/channels/of/<int:pk>/delete/", channels.ChannelDeleteView.as_view(), name="channel-delete"
+    ),
+    path("settings/channels/routes/", view_for_page(routes.RoutesPage), name="alert-routes"),
+    path("settings/channels/routes/add/", routes.RouteFormView.as_view(), name="alert-route-add"),
+    path("settings/channels/routes/of/<int:pk>/", routes.RouteFormView.as_view(), name="alert-route"),
+    path(
+        "settings/channels/routes/of/<int:pk>/delete/",
+        routes.RouteDeleteView.as_view(),
+        name="alert-route-delete",
+    ),
+    path("settings/channels/log/", view_for_page(deliveries.DeliveriesPage), name="deliveries"),
+    path(
+        "settings/channels/log/of/<int:pk>/retry/", deliveries.RetryView.as_view(), name="notification-retry"
+    ),
 ]
