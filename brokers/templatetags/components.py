@@ -192,46 +192,19 @@ def sparkline(values: Sequence[float], text: str = "") -> SafeString:
     )
 
 
-class ComponentNode(template.Node):
-    """The template node for the ``component`` tag."""
-
-    def __init__(
-        self,
-        name: template.base.FilterExpression,
-        values: dict[str, template.base.FilterExpression],
-        nodes: template.NodeList,
-    ) -> None:
-        self.name = name
-        self.values = values
-        self.nodelist = nodes
-
-    def render(self, context: template.Context) -> SafeString:
-        """Render the component's template with its arguments, and the tag's content as ``slot``."""
-        slot = self.nodelist.render(context)
-        component_template = context.template.engine.get_template(  # type: ignore[union-attr]
-            f"components/{self.name.resolve(context)}.html"
-        )
-        values = {name: value.resolve(context) for name, value in self.values.items()}
-        with context.push(**values, slot=slot):
-            return component_template.render(context)
-
-
-@register.tag
-def component(parser: template.base.Parser, token: template.base.Token) -> ComponentNode:
+@register.simple_block_tag(takes_context=True)
+def component(
+    context: template.Context, content: SafeString, component_name: str, **values: object
+) -> SafeString:
     """Include a template from templates/components/, passing the tag's content as ``slot``.
 
     Usage: ``{% component "page_head" title=... %} ... {% endcomponent %}``.
     """
-    _, name, *values = token.split_contents()
-    nodes = parser.parse(("endcomponent",))
-    parser.delete_first_token()
-    arguments = template.base.token_kwargs(values, parser)
-    if values:
-        raise template.TemplateSyntaxError(f"component {name} takes name=value pairs, not {values[0]!r}")
-    return ComponentNode(parser.compile_filter(name), arguments, nodes)
-
-
-_END_TAG: Final = "endif_capable"
+    component_template = context.template.engine.get_template(  # type: ignore[union-attr]
+        f"components/{component_name}.html"
+    )
+    with context.push(**values, slot=content):
+        return component_template.render(context)
 
 
 @register.simple_tag(takes_context=True)
@@ -252,38 +225,22 @@ def unsupported_move_reason(context: template.Context) -> SafeString:
     return as_sentence(move_unsupported_reason(context["cluster"]))
 
 
-class CapabilityNode(template.Node):
-    """The template node for the ``if_capable`` tag."""
-
-    def __init__(self, capability: str, nodes: template.NodeList) -> None:
-        self.capability = capability
-        self.nodelist = nodes
-
-    def render(self, context: template.Context) -> SafeString:
-        """Render the content, or a disabled button with its text and the reason it is unsupported."""
-        content = self.nodelist.render(context)
-        reason = unsupported_reason(context, self.capability)
-        if not reason:
-            return content
-        text = SafeString(strip_tags(content).strip())
-        return format_html(
-            '<button class="button{small}" type="button" aria-disabled="true" popovertarget="{id}">{label}</button>'
-            '<span id="{id}" class="menu disabled-reason" popover>{reason}</span>',
-            id="why-" + naming.dom_id(text),
-            label=text,
-            small=" small" if "button small" in content else "",
-            reason=reason,
-        )
-
-
-@register.tag
-def if_capable(parser: template.base.Parser, token: template.base.Token) -> CapabilityNode:
+@register.simple_block_tag(takes_context=True)
+def if_capable(context: template.Context, content: SafeString, capability: str) -> SafeString:
     """Render an action only if the cluster has a capability.
 
     Usage: ``{% if_capable "drain" %}<a ...>Drain…</a>{% endif_capable %}``. Without the capability, this renders a
     disabled button that shows the reason when clicked.
     """
-    _, capability = token.split_contents()
-    nodes = parser.parse((_END_TAG,))
-    parser.delete_first_token()
-    return CapabilityNode(capability.strip("\"'"), nodes)
+    reason = unsupported_reason(context, capability)
+    if not reason:
+        return content
+    text = SafeString(strip_tags(content).strip())
+    return format_html(
+        '<button class="button{small}" type="button" aria-disabled="true" popovertarget="{id}">{label}</button>'
+        '<span id="{id}" class="menu disabled-reason" popover>{reason}</span>',
+        id="why-" + naming.dom_id(text),
+        label=text,
+        small=" small" if "button small" in content else "",
+        reason=reason,
+    )
