@@ -162,11 +162,8 @@ def get_alert(request: ApiRequest, cluster: str, pk: int) -> AlertDetail:
     """Return an alert with its timeline."""
     alert = _get_alert_or_404(request.auth.cluster, pk)
     changes = [
-        AlertStateChange(
-            state=change.state,
-            text=change.text,
-            at=change.at,
-            user=change.changed_by.get_username() if change.changed_by else None,
+        AlertStateChange.from_row(
+            change, user=change.changed_by.get_username() if change.changed_by else None
         )
         for change in alert.changes.select_related("changed_by")[:MAX_PAGE_SIZE]
     ]
@@ -264,40 +261,20 @@ def _get_alert_or_404(cluster: Cluster, pk: int) -> Alert:
 
 
 def _alert_summary(alert: Alert) -> AlertSummary:
-    return AlertSummary(
-        id=alert.pk,
+    return AlertSummary.from_row(
+        alert,
         rule=alert.rule.slug,
-        severity=alert.severity,
-        state=alert.state,
         subject_type=alert.subject_kind,
-        subject=alert.subject,
-        text=alert.text,
-        value=alert.value,
-        fired_value=alert.fired_value,
-        labels=alert.labels,
         cause=alert.cause_id,
-        silenced=alert.silenced,
-        flapping=alert.flapping,
-        since=alert.since,
-        started=alert.started,
-        fired=alert.fired,
-        acknowledged=alert.acknowledged,
         acknowledged_by=alert.acknowledged_by.get_username() if alert.acknowledged_by else None,
-        note=alert.note,
-        resolved=alert.resolved,
     )
 
 
 def _silence_detail(silence: Silence) -> SilenceDetail:
-    return SilenceDetail(
-        id=silence.pk,
+    return SilenceDetail.from_row(
+        silence,
         all_clusters=silence.cluster_id is None,
         rule=silence.rule.slug if silence.rule else None,
         subject_type=silence.subject_kind,
-        subject=silence.subject,
-        labels=silence.labels,
-        reason=silence.reason,
-        starts=silence.starts,
-        ends=silence.ends,
         created_by=silence.created_by.get_username() if silence.created_by else None,
     )

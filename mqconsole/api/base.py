@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Annotated, Final
+from typing import Annotated, Final, Self
 
 from django.conf import settings
+from django.db.models import Model
 from django.http import HttpRequest
 from django.utils import timezone
 from ninja.security.http import HttpAuthBase
@@ -59,6 +60,11 @@ class ResponseSchema(BaseModel):
     """A JSON response body."""
 
     model_config = ConfigDict(from_attributes=True)
+
+    @classmethod
+    def from_row(cls, row: Model, **values: object) -> Self:
+        """Build the response from ``values``, and take all other fields from the attributes of ``row``."""
+        return cls(**{name: getattr(row, name) for name in cls.model_fields if name not in values}, **values)
 
 
 @dataclass(frozen=True, slots=True)

@@ -323,20 +323,11 @@ def _plan_detail(plan: Mapping[str, Any]) -> PlanDetail:
 
 
 def _operation_detail(operation: Operation) -> OperationDetail:
-    return OperationDetail(
-        id=operation.pk,
+    return OperationDetail.from_row(
+        operation,
         type=operation.kind,
-        target=operation.target,
-        state=operation.state,
-        progress=operation.progress,
-        step=operation.step,
         plan=_plan_detail(operation.plan),
         # "originals" holds message content, which needs its own permission check and audit event.
         result={name: value for name, value in operation.result.items() if name != "originals"},
-        error=operation.error,
-        reason=operation.reason,
         created_by=operation.created_by.get_username() if operation.created_by else None,
-        created=operation.created,
-        started=operation.started,
-        finished=operation.finished,
     )
