@@ -53,7 +53,7 @@ class ClientsPage(ListingPage):
             "states": self.filter_choices.get("state"),
             "filter_values": self.params,
             "list_name": f"{self.kind}s",
-            "shown": urlencode({name: value for name, value in self.params.items() if name != "page"}),
+            "shown": urlencode(self.view_params),
             "nodes": sorted(state.nodes),
             "vhosts": sorted(state.vhosts),
             "client_address": state.client_address,
@@ -199,7 +199,6 @@ class CloseConnectionView(OperationView):
     """Close a connection and send the reason to its client."""
 
     kind = CloseConnection()
-    confirm_label = gettext_lazy("Close connection")
     title = gettext_lazy("Close connection")
     parent = ("connections",)
 

@@ -138,13 +138,15 @@ class Page:
         """The path and cleaned query string, which identify the view."""
         return self.path + (f"?{urlencode(self.params)}" if self.params else "")
 
+    @property
+    def view_params(self) -> dict[str, str]:
+        """The parameters that a saved view stores: all except the page number."""
+        return {name: value for name, value in self.params.items() if name != "page"}
+
     def query_with(self, **changes: object) -> str:
         """Return the page's query string with ``changes`` applied. None removes a parameter."""
-        merged = {**self.params, **{name: str(value) for name, value in changes.items() if value is not None}}
-        for name, value in changes.items():
-            if value is None:
-                merged.pop(name, None)
-        return "?" + urlencode(merged)
+        merged = {**self.params, **changes}
+        return "?" + urlencode({name: str(value) for name, value in merged.items() if value is not None})
 
     @property
     def state(self) -> State:

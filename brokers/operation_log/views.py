@@ -22,12 +22,20 @@ from brokers.messages.operations import export
 from brokers.messages.operations.export import Export
 from brokers.models import Cluster, Operation
 from brokers.moves.operations.move import MoveVHost, progress_table_rows
-from brokers.operations import OPERATION_TYPES, edited_queue, requirements_of, visible_operations, worker
+from brokers.operations import (
+    OPERATION_TYPES,
+    edited_queue,
+    is_controllable,
+    requirements_of,
+    visible_operations,
+    worker,
+)
 from brokers.operations.base import BackgroundOperation
 from brokers.ui.base import ClusterView
 from brokers.ui.downloads import lines_download, streaming_download
 from brokers.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters, parse_whole_number
 from brokers.ui.labels import status_labels
+from brokers.ui.operation_dialog import MAX_RATE_PER_S
 from brokers.utils import csv_export
 from brokers.utils.operation_labels import operation_title
 from brokers.utils.text_search import search_filter
@@ -117,9 +125,6 @@ class OperationPage(Page):
         is_readable = operation is not None and self.cluster.read_scope.includes(
             operation.params.get("vhost") or "", operation.params.get("name") or ""
         )
-        is_background = operation is not None and isinstance(
-            OPERATION_TYPES.get(operation.kind), BackgroundOperation
-        )
         redrive = operation if operation is not None and operation.kind == Redrive.name else None
         return {
             "operation": operation,
@@ -138,9 +143,7 @@ class OperationPage(Page):
             and operation.state in export.DOWNLOADABLE_STATES,
             "has_export_file": operation is not None and export.export_path(operation.pk).exists(),
             "missing_export_reason": lambda: operation and export.describe_missing_file(operation),
-            "is_controllable": operation is not None
-            and is_background
-            and operation.state in Operation.OPEN_STATES,
+            "is_controllable": operation is not None and is_controllable(operation),
         }
 
 
@@ -210,10 +213,7 @@ class OperationControlView(ClusterView):
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         operation = self._operation()
-        if (
-            not isinstance(OPERATION_TYPES.get(operation.kind), BackgroundOperation)
-            or operation.state not in Operation.OPEN_STATES
-        ):
+        if not is_controllable(operation):
             return self._show(request, _("This operation has finished and can no longer be controlled."), 409)
         try:
             match request.POST.get("command"):
@@ -224,7 +224,7 @@ class OperationControlView(ClusterView):
                 case "cancel":
                     worker.cancel(operation)
                 case "limit":
-                    rate = parse_whole_number(request.POST.get("rate", ""), _("the rate"), 1_000_000)
+                    rate = parse_whole_number(request.POST.get("rate", ""), _("the rate"), MAX_RATE_PER_S)
                     worker.set_rate(operation, rate or None)
                 case other:
                     raise ValueError(f"unknown action: {other!r:.40}")
@@ -248,8 +248,7 @@ class OperationControlView(ClusterView):
             "title": operation.title,
             "operation": operation,
             "unit": kind.unit if isinstance(kind, BackgroundOperation) else "",
-            "is_controllable": operation.state in Operation.OPEN_STATES
-            and isinstance(kind, BackgroundOperation),
+            "is_controllable": is_controllable(operation),
             "error_message": error_message,
             "is_saved": done,
         }

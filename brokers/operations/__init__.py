@@ -24,7 +24,7 @@ from pydantic import ValidationError
 
 from brokers.adapters.types import QueueKey
 from brokers.models import Cluster, Operation
-from brokers.operations.base import OperationType
+from brokers.operations.base import BackgroundOperation, OperationType
 from brokers.operations.bulk import BackgroundBulkOperation, BulkOperation
 from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement, Resource, covers
 from brokers.utils.operation_labels import register_operation_types
@@ -69,6 +69,16 @@ def requirements_of(operation: Operation) -> list[Requirement]:
     except (KeyError, ValidationError):
         # Another release stored this type or these parameters, so the resources are unknown.
         return list(Access(reads=(CLUSTER,), writes=(CLUSTER,)))
+
+
+def background_type_names() -> list[str]:
+    return [name for name, kind in OPERATION_TYPES.items() if isinstance(kind, BackgroundOperation)]
+
+
+def is_controllable(operation: Operation) -> bool:
+    """Return whether ``operation`` can be paused, resumed, canceled and rate limited."""
+    is_background = isinstance(OPERATION_TYPES.get(operation.kind), BackgroundOperation)
+    return is_background and operation.state in Operation.OPEN_STATES
 
 
 def edited_queue(cluster: Cluster, operation: Operation) -> QueueKey | None:

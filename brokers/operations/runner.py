@@ -13,7 +13,7 @@ from django.utils import timezone, translation
 
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.models import Cluster, Operation
-from brokers.operations import OPERATION_TYPES, requirements_of, worker
+from brokers.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.operations.bulk import MANY_SUFFIX
 from brokers.operations.parameters import Parameters
@@ -110,9 +110,8 @@ def start(
     try:
         operation = confirm(kind, cluster, plan, created_by=created_by, request=request, **options)
     except AlreadyInProgress:
-        if (
-            existing := find_by_idempotency_key(kind, cluster, created_by, request)
-        ) is not None:  # started by a concurrent call
+        # A concurrent call with the same key may have started it.
+        if (existing := find_by_idempotency_key(kind, cluster, created_by, request)) is not None:
             return existing
         raise
     if isinstance(OPERATION_TYPES[operation.kind], BackgroundOperation):
@@ -193,9 +192,6 @@ def fail_abandoned() -> int:
 
     Background operations are skipped, because another worker resumes them.
     """
-    background_types = [
-        name for name, kind in OPERATION_TYPES.items() if isinstance(kind, BackgroundOperation)
-    ]
     now = timezone.now()
     timeouts = (
         (
@@ -214,7 +210,7 @@ def fail_abandoned() -> int:
     )
     return sum(
         Operation.objects.filter(state=state, changed__lt=now - timeout)
-        .exclude(kind__in=background_types)
+        .exclude(kind__in=background_type_names())
         .update(
             state=Operation.State.FAILED,
             error=message,

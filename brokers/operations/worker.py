@@ -21,7 +21,7 @@ from kombu.exceptions import OperationalError
 
 from brokers.adapters.errors import ClusterError
 from brokers.models import Operation
-from brokers.operations import OPERATION_TYPES
+from brokers.operations import OPERATION_TYPES, background_type_names
 from brokers.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.operations.verification import conclude
 from brokers.utils import leases, trace_context
@@ -69,8 +69,9 @@ def enqueue(pk: int) -> None:
 
 def unclaimed_operations() -> list[int]:
     """Return the primary keys of up to 100 runnable background operations that have no lease."""
-    names = [name for name, kind in OPERATION_TYPES.items() if isinstance(kind, BackgroundOperation)]
-    queryset = Operation.objects.filter(kind__in=names, state__in=(State.CONFIRMED, State.RUNNING))
+    queryset = Operation.objects.filter(
+        kind__in=background_type_names(), state__in=(State.CONFIRMED, State.RUNNING)
+    )
     return list(leases.unleased(queryset, LEASE_DURATION).order_by("pk").values_list("pk", flat=True)[:100])
 
 
@@ -80,7 +81,7 @@ def pause(operation: Operation) -> None:
     _request_action(queryset, Operation.ControlRequest.PAUSE)
     # No process would see the request for an unleased operation, so pause it directly.
     leases.unleased(queryset, LEASE_DURATION).filter(state=State.RUNNING, attempts=0).update(
-        state=State.PAUSED, control_request="", lease="", **_changed_now()
+        state=State.PAUSED, control_request="", lease="", changed=timezone.now()
     )
 
 
@@ -91,7 +92,7 @@ def pause_all(reason: str) -> None:
         control_request=Operation.ControlRequest.PAUSE,
         attempts=F("attempts") + 1,
         step=reason,
-        **_changed_now(),
+        changed=timezone.now(),
     )
 
 
@@ -107,12 +108,11 @@ def cancel(operation: Operation) -> None:
     )
     # A paused operation was already rolled back when it was paused.
     if unleased.filter(Q(attempts=0) | Q(state=State.PAUSED)).update(
-        state=State.CANCELLED, control_request="", lease="", finished=timezone.now(), **_changed_now()
+        state=State.CANCELLED, control_request="", lease="", finished=timezone.now(), changed=timezone.now()
     ):
         operation.refresh_from_db()
-        kind = OPERATION_TYPES.get(
-            operation.kind
-        )  # An earlier release may have stored a type that was removed since.
+        # An earlier release may have stored a type that was removed since.
+        kind = OPERATION_TYPES.get(operation.kind)
         if isinstance(kind, BackgroundOperation):  # store the partial result
             operation.result = kind.partial_result(operation.cursor)
             queryset.update(result=operation.result)
@@ -124,17 +124,17 @@ def resume(operation: Operation) -> None:
     """Resume a paused operation, or withdraw a pending pause request."""
     queryset = Operation.objects.filter(pk=operation.pk)
     if not queryset.filter(state=State.PAUSED).update(
-        state=State.RUNNING, control_request="", lease="", leased_until=None, **_changed_now()
+        state=State.RUNNING, control_request="", lease="", leased_until=None, changed=timezone.now()
     ):
         queryset.filter(control_request=Operation.ControlRequest.PAUSE).update(
-            control_request="", **_changed_now()
+            control_request="", changed=timezone.now()
         )
     start(operation)
 
 
 def set_rate(operation: Operation, rate: int | None) -> None:
     """Limit the operation to ``rate`` units per second from its next step. None removes the limit."""
-    Operation.objects.filter(pk=operation.pk).update(rate=rate, **_changed_now())
+    Operation.objects.filter(pk=operation.pk).update(rate=rate, changed=timezone.now())
 
 
 def run_slice(
@@ -170,13 +170,9 @@ def run_to_completion(operation: Operation, on_step: Callable[[Operation], None]
                 time.sleep(POLL_INTERVAL_S)
 
 
-def _changed_now() -> dict[str, Any]:
-    return {"changed": timezone.now()}
-
-
 def _request_action(queryset: Any, control_request: str) -> None:
     queryset.filter(state__in=(State.CONFIRMED, State.RUNNING)).update(
-        control_request=control_request, **_changed_now()
+        control_request=control_request, changed=timezone.now()
     )
 
 

@@ -48,11 +48,10 @@ def icon(name: str) -> SafeString:
 @register.simple_tag(takes_context=True)
 def saved_views(context: template.Context, page: str) -> list[dict[str, Any]]:
     """Return the user's saved views of the list ``page``, marking the active one."""
-    current_params = {name: value for name, value in context["page"].params.items() if name != "page"}
+    current_query = urlencode(context["page"].view_params)
     views = SavedView.objects.filter(owner=context["request"].user.pk, page=page)
     return [
-        {"name": view.name, "query": view.query, "current": view.query == urlencode(current_params)}
-        for view in views
+        {"name": view.name, "query": view.query, "current": view.query == current_query} for view in views
     ]
 
 

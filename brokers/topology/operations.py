@@ -33,6 +33,7 @@ from brokers.operations.parameters import (
     JsonObject,
     Name,
     NonNegativeInt,
+    P,
     Positions,
     QueueParameters,
     VHostParameters,
@@ -142,16 +143,21 @@ def _find_policy(policies: Iterable[Policy], params: PolicyParameters) -> Policy
     return next((policy for policy in policies if (policy.name, policy.operator) == key), None)
 
 
-class DeclareExchange(OperationType[DeclareExchangeParameters]):
+class TopologyOperation(OperationType[P]):
+    """An operation on an exchange, a binding or a policy."""
+
+    access = WRITES_CLUSTER
+    required_capability = "change_topology"
+    settle_timeout_s = METADATA_TIMEOUT_S
+
+
+class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
     """Declares a new exchange."""
 
     name: ClassVar[str] = "declare-exchange"
     title = gettext_lazy("Declare exchange")
-    access = WRITES_CLUSTER
     parameter_model = DeclareExchangeParameters
     target_template = "{name}"
-    required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: DeclareExchangeParameters) -> Iterator[Access]:
         if forwards_messages(params.arguments):
@@ -182,17 +188,14 @@ class DeclareExchange(OperationType[DeclareExchangeParameters]):
         return _("Declared exchange %s.") % (result["name"],)
 
 
-class DeleteExchange(OperationType[ExchangeParameters]):
+class DeleteExchange(TopologyOperation[ExchangeParameters]):
     """Deletes an exchange and its bindings."""
 
     name: ClassVar[str] = "delete-exchange"
     title = gettext_lazy("Delete exchange")
-    access = WRITES_CLUSTER
     parameter_model = ExchangeParameters
     target_template = "{name}"
     irreversible = True
-    required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ExchangeParameters
@@ -265,7 +268,7 @@ def _dependency_warnings(cluster: Cluster, vhost: str, name: str) -> list[str]:
     return warnings
 
 
-class Bind(OperationType[BindingParameters]):
+class Bind(TopologyOperation[BindingParameters]):
     """Binds a queue or an exchange to an exchange."""
 
     name: ClassVar[str] = "bind"
@@ -274,8 +277,6 @@ class Bind(OperationType[BindingParameters]):
     success_message = gettext_noop("Bound %(destination)s to %(source)s.")
     parameter_model = BindingParameters
     target_template = "{source} → {destination}"
-    required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
@@ -297,18 +298,15 @@ class Bind(OperationType[BindingParameters]):
         return differences(self.target(params), _find_binding(cluster, params), {})
 
 
-class Unbind(OperationType[BindingParameters]):
+class Unbind(TopologyOperation[BindingParameters]):
     """Removes a binding."""
 
     name: ClassVar[str] = "unbind"
     title = gettext_lazy("Unbind")
-    access = WRITES_CLUSTER
     success_message = gettext_noop("Unbound %(destination)s from %(source)s.")
     parameter_model = BindingParameters
     target_template = "{source} → {destination}"
     irreversible = True
-    required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
@@ -347,7 +345,7 @@ class Unbind(OperationType[BindingParameters]):
 MAX_LISTED_NAMES: Final = 5
 
 
-class SetPolicy(OperationType[SetPolicyParameters]):
+class SetPolicy(TopologyOperation[SetPolicyParameters]):
     """Creates or updates a policy. An update keeps every parameter and definition key that is omitted.
 
     A definition key with the value None is removed.
@@ -355,11 +353,8 @@ class SetPolicy(OperationType[SetPolicyParameters]):
 
     name: ClassVar[str] = "set-policy"
     title = gettext_lazy("Set policy")
-    access = WRITES_CLUSTER
     parameter_model = SetPolicyParameters
     target_template = "{name}"
-    required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SetPolicyParameters) -> Iterator[Access]:
         if forwards_messages(params.definition):
@@ -493,17 +488,14 @@ def _loss_warnings(losses: Sequence[PredictedLoss]) -> Iterator[str]:
         }
 
 
-class DeletePolicy(OperationType[PolicyParameters]):
+class DeletePolicy(TopologyOperation[PolicyParameters]):
     """Deletes a policy or an operator policy."""
 
     name: ClassVar[str] = "delete-policy"
     title = gettext_lazy("Delete policy")
-    access = WRITES_CLUSTER
     parameter_model = PolicyParameters
     target_template = "{name}"
     irreversible = True
-    required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: PolicyParameters) -> Plan[PolicyParameters]:
         policies = cluster.topology().policies(params.vhost)

@@ -31,7 +31,7 @@ from brokers.utils.operation_labels import format_target
 
 MAX_REASON_LENGTH: Final = 300
 MAX_RATE_PER_S: Final = 1_000_000
-"""The highest rate limit that the form accepts."""
+"""The highest rate limit that a dialog or the API accepts."""
 
 
 class FormNotSubmitted(ValueError):
@@ -178,11 +178,8 @@ class OperationView(ClusterView):
         idempotency_key = form.get("request", "")[:64]
         reason = form.get("reason", "").strip()[:MAX_REASON_LENGTH]
         try:
-            if (
-                existing := runner.find_by_idempotency_key(
-                    self.kind, self.cluster, request.user, idempotency_key
-                )
-            ) is not None:
+            existing = runner.find_by_idempotency_key(self.kind, self.cluster, request.user, idempotency_key)
+            if existing is not None:
                 return self._result_response(request, existing)
             rate = parse_whole_number(form.get("rate", ""), _("the rate"), MAX_RATE_PER_S) or None
             plan = self.plan(form)

@@ -16,13 +16,15 @@ from brokers.models import Cluster, Operation
 from brokers.operations import (
     OPERATION_TYPES,
     edited_queue,
+    is_controllable,
     requirements_of,
     runner,
     visible_operations,
     worker,
 )
-from brokers.operations.base import BackgroundOperation, OperationType, Plan
+from brokers.operations.base import OperationType, Plan
 from brokers.operations.parameters import Parameters, RiskType, parse_parameters
+from brokers.ui.operation_dialog import MAX_RATE_PER_S, MAX_REASON_LENGTH
 from mqconsole.accounts.models import ApiToken
 from mqconsole.api.base import (
     DEFAULT_PAGE_SIZE,
@@ -37,8 +39,6 @@ from mqconsole.api.base import (
 )
 
 MAX_IDEMPOTENCY_KEY_LENGTH: Final = 64
-MAX_REASON_LENGTH: Final = 300
-MAX_RATE_PER_S: Final = 1_000_000
 PUBLIC_OPERATIONS: Final = {name: kind for name, kind in OPERATION_TYPES.items() if kind.public}
 """The operation types that the API offers, by name."""
 EXAMPLE_REQUEST: Final = {"type": "failover", "params": {"vhost": "/", "name": "orders"}, "dry_run": True}
@@ -275,10 +275,7 @@ def control_operation(request: ApiRequest, cluster: str, pk: int, body: ControlR
     """Pause, resume or cancel a background operation, or change its rate limit. Requires the `operate` scope."""
     operation = _get_operation_or_404(request.auth.cluster, pk)
     request.auth.cluster.authorize(requirements_of(operation))
-    if (
-        not isinstance(OPERATION_TYPES.get(operation.kind), BackgroundOperation)
-        or operation.state not in Operation.OPEN_STATES
-    ):
+    if not is_controllable(operation):
         raise ApiError(
             409, "not-controllable", "The operation has finished or does not run in the background."
         )

@@ -265,7 +265,6 @@ class SetPermissionView(AccessControlView):
     """Set the permissions of the user in the URL for one virtual host."""
 
     kind: ClassVar[OperationType] = SetPermission()
-    confirm_label = gettext_lazy("Set permission")
     title = gettext_lazy("Set permissions for %s")
     parent = "settings-user", "user"
     skips_plan_review = True
@@ -293,7 +292,6 @@ class ClearPermissionView(AccessControlView):
     """Clear a user's permissions for one virtual host."""
 
     kind: ClassVar[OperationType] = ClearPermission()
-    confirm_label = gettext_lazy("Clear permission")
     title = gettext_lazy("Clear the permissions of %(user)s in %(vhost)s")
     parent = "settings-user", "user"
     confirmation_kwarg = "user"
@@ -303,7 +301,6 @@ class SetTopicPermissionView(SetPermissionView):
     """Set the routing keys with which a user may publish and bind on a topic exchange."""
 
     kind = SetTopicPermission()
-    confirm_label = gettext_lazy("Set topic permission")
     title = gettext_lazy("Set topic permissions for %s")
     inputs = ("vhost", "exchange", "write", "read")
     submission_inputs = ("vhost", "exchange")
@@ -316,5 +313,4 @@ class ClearTopicPermissionView(ClearPermissionView):
     """Clear a user's topic permissions for one exchange."""
 
     kind = ClearTopicPermission()
-    confirm_label = gettext_lazy("Clear topic permission")
     title = gettext_lazy("Clear the topic permissions of %(user)s on exchange %(exchange)s")

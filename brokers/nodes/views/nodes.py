@@ -253,7 +253,6 @@ class AddNodeView(AllNodesOperationView):
     """Add a node to the cluster."""
 
     kind = AddNode()
-    confirm_label = gettext_lazy("Add node")
     title = gettext_lazy("Add node")
 
 

@@ -197,7 +197,6 @@ class ReplicaChangeView(QueueOperationView):
     """Add, move or remove a replica, depending on the ``add`` and ``remove`` parameters."""
 
     kind = ChangeReplicas()
-    confirm_label = gettext_lazy("Change replicas")
     hidden_inputs = ("add", "remove")
 
     def confirmation_text(self, form: QueryDict) -> str:

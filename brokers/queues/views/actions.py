@@ -50,7 +50,6 @@ class TransferLeadersView(BulkQueueOperationView):
     """Transfer the leadership of queues to another node."""
 
     kind = TransferLeaders()
-    confirm_label = gettext_lazy("Transfer leadership")
     title = gettext_lazy("Transfer the leadership of %s")
     fields_template = "queues/_transfer_fields.html"
     has_live_preview = True

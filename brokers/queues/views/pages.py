@@ -174,7 +174,7 @@ class QueuesPage(Page):
             "columns": partial(TABLE.choices, self),
             "filters": partial(self._filters, state),
             "views": self._preset_views,
-            "shown": urlencode({name: value for name, value in self.params.items() if name != "page"}),
+            "shown": urlencode(self.view_params),
             "filter_query": urlencode(
                 {name: self.params[name] for name in FILTER_PARAMS if name in self.params}
             ),
@@ -208,10 +208,9 @@ class QueuesPage(Page):
         }
 
     def _preset_views(self) -> list[tuple[Any, str, bool]]:
-        current_params = {name: value for name, value in self.params.items() if name != "page"}
         cleared = dict.fromkeys({*FILTER_PARAMS, "sort", "columns", "page"})
         return [
-            (title, self.query_with(**{**cleared, **view_params}), view_params == current_params)
+            (title, self.query_with(**{**cleared, **view_params}), view_params == self.view_params)
             for title, view_params in PRESET_VIEWS
         ]
 

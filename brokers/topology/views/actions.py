@@ -87,7 +87,6 @@ class DeleteExchangeView(ExchangeOperationView):
     """Delete an exchange and its bindings."""
 
     kind = DeleteExchange()
-    confirm_label = gettext_lazy("Delete exchange")
     title = gettext_lazy("Delete exchange %s")
     parent = ("exchanges",)
     confirmation_kwarg = "name"
@@ -179,7 +178,6 @@ class SetPolicyView(FormOperationView):
     """
 
     kind = SetPolicy()
-    confirm_label = gettext_lazy("Set policy")
     title = gettext_lazy("Set a policy")
     parent = ("policies",)
     fields_template = "topology/_policy_fields.html"
@@ -251,7 +249,6 @@ class DeletePolicyView(OperationView):
     """Delete the policy in the URL, or the operator policy if the query has ``operator``."""
 
     kind = DeletePolicy()
-    confirm_label = gettext_lazy("Delete policy")
     title = gettext_lazy("Delete policy %s")
     parent = ("policies",)
     confirmation_kwarg = "name"
