@@ -26,9 +26,9 @@ from twisted.protocols.policies import ProtocolWrapper
 
 from brokers.backups.definitions_file import MAX_FILE_BYTES as MAX_DEFINITIONS_BYTES
 from brokers.http_api.console.signature import SIGNATURE_HEADER, is_signed
+from brokers.utils.authorization import MANAGE, VIEW
 from mqconsole.accounts.client_ip import is_trusted_proxy, network_of
 from mqconsole.accounts.models import ApiToken
-from mqconsole.accounts.roles import MANAGE, SEE
 from mqconsole.accounts.sessions import SessionStore
 from mqconsole.telemetry.logs import escape_field
 
@@ -69,7 +69,7 @@ def max_body_bytes(session_key: str) -> int:
         user = get_user(request)
         if user.has_perm(MANAGE):
             return MAX_ADMIN_BODY_BYTES
-        return MAX_USER_BODY_BYTES if user.has_perm(SEE) else MAX_ANONYMOUS_BODY_BYTES
+        return MAX_USER_BODY_BYTES if user.has_perm(VIEW) else MAX_ANONYMOUS_BODY_BYTES
     finally:
         connections.close_all()
 

@@ -26,9 +26,9 @@ from brokers.models import BrokerUser, Cluster, Operation
 from brokers.operations import OPERATION_TYPES, runner
 from brokers.operations.base import Plan
 from brokers.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
+from brokers.utils.authorization import MANAGE
 from brokers.utils.naming import NameConverter
 
-MANAGE: Final = "accounts.change_user"
 PER_PAGE: Final = 50
 MAX_SELECTED_USERS: Final = 200
 """The max number of users in one bulk action."""

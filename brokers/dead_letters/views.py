@@ -156,7 +156,7 @@ class DeadLetterLinkView(ClusterView):
     """Dead letter links for a queue page's header. Loaded separately, because the lookup queries all nodes."""
 
     permission_required = VIEW
-    obeys_limits = True
+    supports_queue_scope = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         key = self.names["vhost"], self.names["name"]

@@ -37,6 +37,7 @@ from brokers.ui.form_values import DATE_FILTERS, date_range_filter, parse_filter
 from brokers.ui.labels import status_labels
 from brokers.ui.operation_dialog import MAX_RATE_PER_S
 from brokers.utils import csv_export
+from brokers.utils.authorization import OPERATE
 from brokers.utils.operation_labels import operation_title
 from brokers.utils.text_search import search_filter
 
@@ -156,7 +157,7 @@ class OperationsExportView(ClusterView):
     """Export the operations that match the list's filters, oldest first."""
 
     permission_required = "brokers.view_operation"
-    obeys_limits = True
+    supports_queue_scope = True
     as_json: bool = False
 
     def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
@@ -182,8 +183,8 @@ def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:
 class ExportDownloadView(ClusterView):
     """Download the file of a message export. Downloads are audited because the file contains messages."""
 
-    permission_required = "brokers.operate_cluster"
-    obeys_limits = True
+    permission_required = OPERATE
+    supports_queue_scope = True
     http_method_names = ["get", "options"]  # noqa: RUF012  Django declares it as a list
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
@@ -205,8 +206,8 @@ class ExportDownloadView(ClusterView):
 class OperationControlView(ClusterView):
     """Pause, resume, cancel or rate-limit a background operation. GET shows the controls, and POST applies one."""
 
-    permission_required = "brokers.operate_cluster"
-    obeys_limits = True
+    permission_required = OPERATE
+    supports_queue_scope = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         return self._show(request)

@@ -40,7 +40,7 @@ class ClusterView(StepUpMixin, View):
 
     permission_required: str = ""
     """The permission that every request needs. A view that leaves this empty is denied to all users."""
-    obeys_limits: ClassVar[bool] = False
+    supports_queue_scope: ClassVar[bool] = False
     """True if the view restricts its output to the queues in the user's scope, so that limited roles may use it."""
     reads_messages: ClassVar[bool] = False
     """True if the view shows message contents. It then requires ``READ`` too, and each response is audited."""
@@ -69,7 +69,9 @@ class ClusterView(StepUpMixin, View):
     @classmethod
     def requirements(cls) -> list[Requirement]:
         """Return what a user needs for any request to this view. ``SELECTED_QUEUES`` is the queue in the URL."""
-        return page_requirements(cls.permission_required, cls.obeys_limits, reads_messages=cls.reads_messages)
+        return page_requirements(
+            cls.permission_required, cls.supports_queue_scope, reads_messages=cls.reads_messages
+        )
 
     def audit_message_access(self) -> None:
         """Record that the current request viewed, searched or downloaded messages."""
@@ -147,7 +149,7 @@ class QueueView(ClusterView):
     """Base view for the messages of the queue in the URL. Renders ``template`` with them or with an error."""
 
     permission_required = VIEW
-    obeys_limits = True
+    supports_queue_scope = True
     reads_messages = True
     template: ClassVar[str]
     section: ClassVar[str] = "queues"
@@ -185,10 +187,10 @@ class QueueView(ClusterView):
 
 
 def page_requirements(
-    permission: str, obeys_limits: bool, *, reads_messages: bool = False
+    permission: str, supports_queue_scope: bool, *, reads_messages: bool = False
 ) -> list[Requirement]:
     """Return the requirements of a page or API endpoint, or none (which denies it) if ``permission`` is empty."""
-    resource = SELECTED_QUEUES if obeys_limits else CLUSTER
+    resource = SELECTED_QUEUES if supports_queue_scope else CLUSTER
     permissions = (permission, READ) if reads_messages else (permission,)
     return [Requirement(name, resource) for name in permissions] if permission else []
 
@@ -261,11 +263,9 @@ class PageView(ClusterView):
         super().__init_subclass__()
         if hasattr(cls, "page_class"):
             page = cls.page_class
-            cls.permission_required, cls.required_capability, cls.obeys_limits = (
-                page.permission,
-                page.required_capability,
-                page.supports_queue_scope,
-            )
+            cls.permission_required = page.permission
+            cls.required_capability = page.required_capability
+            cls.supports_queue_scope = page.supports_queue_scope
             cls.reads_messages = page.reads_messages
 
     def audit_message_access(self) -> None:

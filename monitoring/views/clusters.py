@@ -9,12 +9,13 @@ from django.views import View
 
 from brokers.live.watcher import get_state
 from brokers.models import Cluster
+from brokers.utils.authorization import VIEW
 
 
 class AllClustersView(PermissionRequiredMixin, View):
     """Lists the clusters that the user may see. The page polls this view every few seconds."""
 
-    permission_required = "brokers.view_cluster"
+    permission_required = VIEW
 
     def get(self, request: HttpRequest) -> HttpResponse:
         clusters = Cluster.objects.order_by("name").accessible_to(request.user, self.permission_required)

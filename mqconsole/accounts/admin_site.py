@@ -13,8 +13,8 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 
 from brokers.ui.reauthentication import StepUpRequest
+from brokers.utils.authorization import MANAGE
 from mqconsole.accounts import reauthentication
-from mqconsole.accounts.roles import MANAGE
 
 HIDDEN_MODELS: Final = (
     "account.emailaddress",

@@ -16,7 +16,7 @@ from django.apps import AppConfig
 from django.apps import apps as installed
 from django.db.models import Q, QuerySet
 
-from brokers.utils import authorization
+from brokers.utils.authorization import OPERATE, READ, VIEW
 
 if TYPE_CHECKING:
     from django.contrib.auth.models import Permission
@@ -29,7 +29,7 @@ BUILTIN_ROLES: Final = (OBSERVER, VIEWER, OPERATOR, ADMIN)
 """Each role includes the permissions of the ones before it."""
 
 _VIEW_PERMISSIONS: Final = (
-    "brokers.view_cluster",
+    VIEW,
     "brokers.view_operation",
     "brokers.view_event",
     "monitoring.view_alert",
@@ -38,8 +38,6 @@ _VIEW_PERMISSIONS: Final = (
     "monitoring.view_silence",
     "monitoring.view_maintenancewindow",
 )
-READ: Final = authorization.READ
-OPERATE: Final = authorization.OPERATE
 HANDLE_ALERTS: Final = "monitoring.handle_alert"
 """Required to acknowledge or silence an alert."""
 SCOPABLE_PERMISSIONS: Final = (*_VIEW_PERMISSIONS, READ, OPERATE, HANDLE_ALERTS)
@@ -56,9 +54,6 @@ _READ_ONLY_MODEL_SUFFIXES: Final = (
 )
 """Historical records, which not even an admin may edit."""
 _MANAGED_APPS: Final = ("accounts", "brokers", "monitoring", "django_celery_beat", "audit")
-
-SEE: Final = authorization.VIEW
-MANAGE: Final = authorization.MANAGE
 
 
 def create_roles(sender: AppConfig, using: str = "default", **kwargs: Any) -> None:

@@ -18,10 +18,10 @@ from django.views.decorators.gzip import gzip_page
 from brokers.http_api.console.headers import OTHER_PROXY_HEADERS
 from brokers.http_api.prometheus.exposition import Exposition
 from brokers.models import Cluster
+from brokers.utils.authorization import VIEW
 from monitoring.prometheus import endpoints
 from mqconsole.accounts.client_ip import client_address, parse_networks
 from mqconsole.accounts.models import ApiToken
-from mqconsole.accounts.roles import SEE
 from mqconsole.api.base import BEARER_CHALLENGE, ApiError, authenticate, require_scope
 
 logger = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class MetricsView(View):
             return list(Cluster.objects.all())
         token = authenticate(request)
         require_scope(token, ApiToken.Scope.METRICS)
-        clusters = Cluster.objects.accessible_to(token.principal, SEE)
+        clusters = Cluster.objects.accessible_to(token.principal, VIEW)
         return [cluster for cluster in clusters if cluster.scope.is_whole_cluster]
 
 

@@ -12,9 +12,9 @@ from pydantic import BaseModel, Field
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.types import Queue
 from brokers.models import Cluster
+from brokers.utils.authorization import VIEW
 from brokers.utils.statistics import total
 from mqconsole.accounts.models import ApiToken
-from mqconsole.accounts.roles import SEE
 from mqconsole.api.base import DEFAULT_PAGE_SIZE, ApiRequest, BearerToken, PageSize, ResponseSchema
 
 MAX_OFFSET: Final = 10_000_000
@@ -237,7 +237,7 @@ class QueueFilter(BaseModel):
 @router.get("/clusters", auth=READ_CLUSTER, response=ClusterList)
 def list_clusters(request: ApiRequest) -> ClusterList:
     """List the clusters that the token can access."""
-    clusters = Cluster.objects.accessible_to(request.auth.token.principal, SEE)
+    clusters = Cluster.objects.accessible_to(request.auth.token.principal, VIEW)
     return ClusterList(clusters=[_cluster_summary(cluster) for cluster in clusters])
 
 

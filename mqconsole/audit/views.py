@@ -16,7 +16,7 @@ from brokers.live.table import clean_page_param, paginate_queryset
 from brokers.ui.base import ClusterView
 from brokers.ui.downloads import lines_download
 from brokers.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
-from mqconsole.accounts.roles import MANAGE
+from brokers.utils.authorization import MANAGE
 from mqconsole.audit import chain, export, labels
 from mqconsole.audit.chain import OPERATION_STATE_PREFIX
 from mqconsole.audit.models import Event

@@ -13,7 +13,7 @@ from django.utils.functional import SimpleLazyObject
 from brokers.adapters.embedded.logins import RemoteGuestCheck
 from brokers.live.locale import time_zone_from_cookies
 from brokers.models import Cluster
-from mqconsole.accounts.roles import SEE
+from brokers.utils.authorization import VIEW
 from mqconsole.ui import preferences
 
 _remote_guest = RemoteGuestCheck()
@@ -32,7 +32,7 @@ def layout(request: HttpRequest) -> dict[str, Any]:
             "allows_remote_guest": lambda: _remote_guest.is_allowed(settings.MQ_HOME),
             # Lazy, so that it is queried only when the layout renders the cluster switcher.
             "clusters": SimpleLazyObject(
-                lambda: Cluster.objects.order_by("name").accessible_to(request.user, SEE)
+                lambda: Cluster.objects.order_by("name").accessible_to(request.user, VIEW)
             ),
         }
     }

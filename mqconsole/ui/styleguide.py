@@ -15,7 +15,7 @@ from django.views import View
 from brokers.live.table import TablePage
 from brokers.models import Cluster
 from brokers.ui import client_snippets
-from mqconsole.accounts.roles import MANAGE
+from brokers.utils.authorization import MANAGE
 
 
 class StyleguideView(PermissionRequiredMixin, View):

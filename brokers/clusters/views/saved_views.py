@@ -35,7 +35,7 @@ class SavedViewsView(ClusterView):
     """POST saves a view (``name``, ``query``) of the list ``page``, or deletes the view named in ``drop``."""
 
     permission_required = VIEW
-    obeys_limits = True
+    supports_queue_scope = True
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         form = request.POST

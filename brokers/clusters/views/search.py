@@ -63,7 +63,7 @@ class SearchView(ClusterView):
     """Render search results as an htmx fragment or as a full page."""
 
     permission_required = VIEW
-    obeys_limits = True
+    supports_queue_scope = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         query_text = request.GET.get("q", "").strip()[:MAX_QUERY_LENGTH]
@@ -262,7 +262,7 @@ class MessageSearchView(ClusterView):
 
     permission_required = VIEW
     required_capability = "replay"
-    obeys_limits = True
+    supports_queue_scope = True
     reads_messages = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:

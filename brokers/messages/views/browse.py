@@ -26,6 +26,7 @@ from brokers.ui.message_display import (
     message_details,
     with_previews,
 )
+from brokers.utils.authorization import OPERATE
 
 GET_MESSAGE_COUNT: Final = 20
 """The number of messages shown if browsing requeues them.
@@ -83,7 +84,7 @@ class MessagesView(QueueView):
 class GetAndRequeueView(MessagesView):
     """Browse messages by getting and requeuing them. This has side effects, so it requires a POST."""
 
-    permission_required = "brokers.operate_cluster"
+    permission_required = OPERATE
 
     @property
     def base_context(self) -> dict[str, Any]:

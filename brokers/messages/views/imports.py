@@ -26,7 +26,7 @@ class UploadMessagesView(ClusterView):
     """Validate and store an export file. The queue is not changed."""
 
     permission_required = OPERATE
-    obeys_limits = True
+    supports_queue_scope = True
     parent = "queue", "vhost", "name"
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:

@@ -24,7 +24,7 @@ from brokers.operations.cluster_checks import leader_candidates, replica_on
 from brokers.ui.base import ClusterView
 from brokers.ui.form_values import parse_filters
 from brokers.ui.queue_dialogs import QueueOperationView
-from brokers.utils.authorization import VIEW
+from brokers.utils.authorization import OPERATE, VIEW
 from brokers.utils.naming import queue_name
 
 TABLE: Final = Table[Queue](
@@ -133,8 +133,8 @@ class ReplicaAction:
 class ReplicaChoiceView(ClusterView):
     """List the operations that are available for a queue's replicas. Changes nothing."""
 
-    permission_required = "brokers.operate_cluster"
-    obeys_limits = True
+    permission_required = OPERATE
+    supports_queue_scope = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         vhost, name = self.names["vhost"], self.names["name"]

@@ -30,7 +30,7 @@ from brokers.ui.message_display import (
 class DelayedView(QueueView):
     """List delayed messages in arrival order, or show one. With ``download``, return its body as a file."""
 
-    obeys_limits = False
+    supports_queue_scope = False
     template = "topology/delayed/messages.html"
     section = "topology"
 

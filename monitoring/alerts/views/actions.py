@@ -29,7 +29,7 @@ class AlertActionView(DialogView):
     """Base class for actions on the alert in the URL."""
 
     permission_required = HANDLE_ALERTS
-    obeys_limits = True
+    supports_queue_scope = True
     parent: ClassVar[tuple[str, ...]] = ("alert", "pk")
 
     @cached_property

@@ -51,7 +51,7 @@ class AlertsExportView(ClusterView):
     """Exports the filtered alert history as CSV, oldest first."""
 
     permission_required = VIEW_ALERTS
-    obeys_limits = True
+    supports_queue_scope = True
 
     def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
         alerts = history(self.cluster, history_filters(request.GET)).order_by("fired", "pk")

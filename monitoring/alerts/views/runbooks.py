@@ -22,6 +22,7 @@ from django.views import View
 from markdown import Markdown
 
 from brokers.models import Cluster
+from brokers.utils.authorization import VIEW
 from monitoring.models import Rule
 
 RUNBOOKS_DIR: Final[Path] = settings.RUNBOOKS_DIR
@@ -91,7 +92,7 @@ def to_html(text: str, heading_offset: int = 0) -> SafeString:
 class RunbookPage(PermissionRequiredMixin, View):
     """Base class that provides the permission and the sidebar context for runbook pages."""
 
-    permission_required = "brokers.view_cluster"
+    permission_required = VIEW
     raise_exception = True
 
     def layout_context(self, request: HttpRequest) -> dict[str, Any]:

@@ -11,8 +11,8 @@ from django.utils.translation import gettext as _
 from brokers.live.state import State
 from brokers.ui.base import ClusterView
 from brokers.ui.settings_base import BaseSettingsPage
+from brokers.utils.authorization import MANAGE
 from mqconsole.accounts.models import ApiToken
-from mqconsole.accounts.roles import MANAGE
 
 MAX_TOKENS_SHOWN: Final = 500
 

@@ -19,17 +19,10 @@ from brokers.live.state import State
 from brokers.models import RoleLimit
 from brokers.ui.base import FormView
 from brokers.ui.settings_base import BaseSettingsPage
+from brokers.utils.authorization import MANAGE, OPERATE, READ
 from brokers.utils.name_pattern import EVERYTHING
 from mqconsole.accounts import user_management
-from mqconsole.accounts.roles import (
-    ADMIN,
-    BUILTIN_ROLES,
-    HANDLE_ALERTS,
-    MANAGE,
-    OPERATE,
-    READ,
-    permissions_named,
-)
+from mqconsole.accounts.roles import ADMIN, BUILTIN_ROLES, HANDLE_ALERTS, permissions_named
 
 PERMISSION_LABELS: Final = {
     READ: lazy("read messages"),

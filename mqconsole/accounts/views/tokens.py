@@ -18,13 +18,13 @@ from django.views import View
 
 from brokers.models import Cluster
 from brokers.ui.reauthentication import StepUpMixin
+from brokers.utils.authorization import MANAGE, OPERATE, VIEW
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import MANAGE, OPERATE, SEE
 from mqconsole.accounts.views.profile import signed_in_user
 
 SCOPE_PERMISSIONS = {
-    ApiToken.Scope.METRICS: SEE,
-    ApiToken.Scope.READ: SEE,
+    ApiToken.Scope.METRICS: VIEW,
+    ApiToken.Scope.READ: VIEW,
     ApiToken.Scope.OPERATE: OPERATE,
     ApiToken.Scope.ADMIN: MANAGE,
 }
@@ -44,7 +44,7 @@ class TokenForm(forms.Form):
     def __init__(self, owner: User, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._owner = owner
-        visible_cluster_ids = [cluster.pk for cluster in Cluster.objects.accessible_to(owner, SEE)]
+        visible_cluster_ids = [cluster.pk for cluster in Cluster.objects.accessible_to(owner, VIEW)]
         self.fields["clusters"].queryset = Cluster.objects.filter(pk__in=visible_cluster_ids)  # type: ignore[attr-defined]  # a choice field
         allowed = [scope for scope in ApiToken.Scope if owner.has_perm(SCOPE_PERMISSIONS[scope])]
         self.fields["scope"].choices = [(scope.value, scope.label) for scope in allowed]  # type: ignore[attr-defined]  # as above

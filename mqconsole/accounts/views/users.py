@@ -17,10 +17,10 @@ from brokers.live.state import State
 from brokers.ui.base import FormView
 from brokers.ui.form_values import parse_filters
 from brokers.ui.settings_base import BaseSettingsPage
+from brokers.utils.authorization import MANAGE
 from mqconsole.accounts import user_management
 from mqconsole.accounts.mfa import FACTOR_TYPES
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import MANAGE
 
 MAX_USERS_SHOWN: Final = 200
 

@@ -16,9 +16,10 @@ from django.test import Client, RequestFactory
 from django.utils import timezone
 
 from brokers.models import Cluster, RoleLimit
+from brokers.utils.authorization import MANAGE, OPERATE, READ
 from monitoring.websockets.guard import permission_fingerprints
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import MANAGE, OPERATE, READ, permissions_named
+from mqconsole.accounts.roles import permissions_named
 from mqconsole.accounts.user_management import password_link
 from mqconsole.accounts.views.tokens import TokenForm
 from mqconsole.audit.models import Event

@@ -25,10 +25,9 @@ from brokers.operations import OPERATION_TYPES, runner, visible_operations
 from brokers.operations.base import OperationType, Plan
 from brokers.topology.operations import ReleaseDelayed
 from brokers.ui.base import resolve_live_page
-from brokers.utils.authorization import Principal
+from brokers.utils.authorization import OPERATE, VIEW, Principal
 from brokers.utils.permission_scope import Scope
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import OPERATE, SEE
 from tests.console.alert_factories import create_lagging_alert
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.url_patterns import path_of, patterns
@@ -191,7 +190,7 @@ def test_queues_within_scope_are_visible_and_operable(
 def test_scopes_of_multiple_roles_are_combined(row: Cluster, limited_user: User) -> None:
     limited_user.groups.add(Group.objects.get(name="viewer"))
     user = User.objects.get(pk=limited_user.pk)
-    assert Principal(user).scope(SEE, row.slug).is_whole_cluster
+    assert Principal(user).scope(VIEW, row.slug).is_whole_cluster
     assert Principal(user).scope(OPERATE, row.slug) == Scope(frozenset({("*", "shop-*")}))
 
 

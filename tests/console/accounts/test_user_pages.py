@@ -11,9 +11,9 @@ from django.test import Client
 from django.urls import reverse
 
 from brokers.models import Cluster, RoleLimit
+from brokers.utils.authorization import OPERATE, READ
 from mqconsole.accounts.models import User
 from mqconsole.accounts.reauthentication import AUTHENTICATED_AT_KEY
-from mqconsole.accounts.roles import OPERATE, READ
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, queue
 

@@ -18,9 +18,10 @@ from django.urls import URLPattern
 
 from brokers.models import Cluster, Operation
 from brokers.ui.base import PageView
+from brokers.utils.authorization import MANAGE, OPERATE
 from monitoring.alerts.views.active import CHANGE_RULES
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import HANDLE_ALERTS, MANAGE, OPERATE
+from mqconsole.accounts.roles import HANDLE_ALERTS
 from mqconsole.asgi import application
 from tests.console.fakes.cluster import FakeCluster
 from tests.timeouts import WAIT_TIMEOUT_S
