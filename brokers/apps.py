@@ -13,8 +13,6 @@ from brokers.utils.naming import NameConverter
 
 
 class BrokersConfig(AppConfig):
-    """Clusters, operations and events, and their pages."""
-
     name = "brokers"
     verbose_name = _("Clusters")
 

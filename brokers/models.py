@@ -287,8 +287,6 @@ class Operation(models.Model):
 
 
 class EventQuerySet(models.QuerySet["Event"]):
-    """Queries for cluster events."""
-
     def root_causes(self) -> EventQuerySet:
         """Exclude leader changes caused by a node failure. The node's event includes their count."""
         return self.filter(Q(subject="") | Q(node=""))

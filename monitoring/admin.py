@@ -23,24 +23,18 @@ from monitoring.models import (
 
 @admin.register(Rule)
 class RuleAdmin(ReadOnlyAdmin):
-    """Alert rules."""
-
     list_display = ("name", "enabled", "severity", "kind", "subject_kind", "metric", "builtin", "changed")
     list_filter = ("enabled", "builtin", "severity", "kind", "subject_kind")
     search_fields = ("name", "slug", "metric", "scope")
 
 
 class ChangeInline(ReadOnly, admin.TabularInline):
-    """The state changes of an alert."""
-
     model = AlertChange
     fields = ("at", "state", "text", "changed_by", "notified")
 
 
 @admin.register(Alert)
 class AlertAdmin(ReadOnlyAdmin):
-    """Alerts."""
-
     list_display = ("text", "rule", "cluster", "severity", "state", "silenced", "fired", "resolved")
     list_filter = ("state", "severity", "cluster", "rule", "fired")
     search_fields = ("text", "subject", "note")
@@ -71,8 +65,6 @@ class SilenceAdmin(_SuppressionAdmin):
 
 @admin.register(MaintenanceWindow)
 class MaintenanceWindowAdmin(_SuppressionAdmin):
-    """Maintenance windows."""
-
     list_display = (*_SuppressionAdmin.list_display, "weekly", "zone")
 
 
@@ -87,23 +79,17 @@ class ChannelAdmin(ReadOnlyAdmin):
 
 @admin.register(Route)
 class RouteAdmin(ReadOnlyAdmin):
-    """Routes from alerts to notification channels."""
-
     list_display = ("channel", "min_severity", "labels", "after", "send_resolved", "enabled", "position")
     list_select_related = ("channel",)
 
 
 class DeliveryInline(ReadOnly, admin.TabularInline):
-    """The delivery attempts of a notification."""
-
     model = Delivery
     fields = ("at", "ok", "detail", "seconds")
 
 
 @admin.register(Notification)
 class NotificationAdmin(ReadOnlyAdmin):
-    """Notifications in the outbox."""
-
     list_display = ("created", "channel", "state", "attempts", "escalated", "delivered")
     list_filter = ("state", "channel", "created")
     list_select_related = ("channel",)

@@ -10,8 +10,6 @@ from django.utils.translation import gettext_lazy as _
 
 
 class MonitoringConfig(AppConfig):
-    """Connects the signal receivers of the monitoring app."""
-
     name = "monitoring"
     verbose_name = _("Monitoring")
 

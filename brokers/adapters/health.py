@@ -55,8 +55,6 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
-    """A federation upstream."""
-
     vhost: str
     name: str
     uri: str

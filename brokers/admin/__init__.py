@@ -28,16 +28,12 @@ class ReadOnly:
 
 
 class ReadOnlyAdmin(ReadOnly, admin.ModelAdmin):
-    """Base admin for read-only records."""
-
     list_per_page = 50
     show_full_result_count = False
 
 
 @admin.register(Cluster)
 class ClusterAdmin(admin.ModelAdmin):
-    """The clusters that the console manages."""
-
     form = ClusterForm
     list_display = ("name", "kind", "slug", "created")
     list_filter = ("kind",)
@@ -69,8 +65,6 @@ class OperationAdmin(ReadOnlyAdmin):
 
 @admin.register(Event)
 class EventAdmin(ReadOnlyAdmin):
-    """The events that the console observed in its clusters."""
-
     list_display = ("started", "severity", "subject", "cluster", "text")
     list_filter = ("severity", "cluster", "started")
     search_fields = ("subject", "text")

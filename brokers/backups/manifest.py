@@ -173,7 +173,6 @@ class Manifest:
 
     @property
     def messages(self) -> int:
-        """The message count across all queues."""
         return sum(queue.messages for queue in self.queues)
 
     @property

@@ -34,7 +34,6 @@ class BackupReader:
         fetch_verified(self._store, self.manifest.name, file)
 
     def definitions(self) -> Definitions:
-        """Return the backup's definitions."""
         raw = self._get(self.manifest.definitions)
         try:
             definitions = json.loads(raw)

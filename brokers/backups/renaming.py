@@ -62,11 +62,9 @@ class Renaming:
         return bool(self.vhosts or self.exchanges or self.queues)
 
     def vhost(self, name: str) -> str:
-        """Return the new name of a virtual host."""
         return self.vhosts.get(name, name)
 
     def exchange(self, vhost: str, name: str) -> str:
-        """Return the new name of an exchange."""
         return self.exchanges.get((vhost, name), name)
 
     def queue(self, vhost: str, name: str) -> str:

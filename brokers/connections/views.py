@@ -73,8 +73,6 @@ class ClientsPage(ListingPage):
 
 
 class ConnectionsPage(ClientsPage):
-    """All connections."""
-
     kind = "connection"
     csv_columns = Connection
     key_fields = ("id",)
@@ -106,8 +104,6 @@ class ConnectionsPage(ClientsPage):
 
 
 class ChannelsPage(ClientsPage):
-    """All channels."""
-
     kind = "channel"
     csv_columns = Channel
     key_fields = ("connection", "number")

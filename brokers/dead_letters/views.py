@@ -63,8 +63,6 @@ REFRESH_INTERVAL_S: Final = 2.0
 
 
 class DeadLettersPage(PollingPage):
-    """All dead-letter queues."""
-
     permission = VIEW
     template = "dead_letters/page.html"
     supports_queue_scope = True
@@ -120,7 +118,6 @@ class DeadLetterQueuePage(PollingPage):
 
     @property
     def key(self) -> tuple[str, str]:
-        """The queue's vhost and name."""
         return self.names["vhost"], self.names["name"]
 
     def disclosed_queue(self) -> QueueKey | None:
@@ -291,16 +288,12 @@ class DeadLetterOperationView(QueueOperationView):
 
 
 class DiscardView(DeadLetterOperationView):
-    """Discard messages."""
-
     kind = Discard()
     title = gettext_lazy("Discard from %s")
     confirmation_kwarg = "name"
 
 
 class ExportView(DeadLetterOperationView):
-    """Export messages to a file."""
-
     kind = Export()
     title = gettext_lazy("Export from %s")
 

@@ -77,7 +77,6 @@ class Probes:
             client.delete(self.queue)
 
     def start(self) -> None:
-        """Start publishing and consuming."""
         for thread in self._threads:
             thread.start()
 

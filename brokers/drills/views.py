@@ -74,8 +74,6 @@ class DrillsPage(Page):
 
 
 class ObjectiveForm(forms.Form):
-    """The objective that a drill must meet."""
-
     lost = forms.IntegerField(min_value=0, max_value=MAX_LOST_PROBES)
     unavailable_s = forms.FloatField(required=False, min_value=0.001, max_value=MAX_LIMIT_S)
     catch_up_s = forms.FloatField(required=False, min_value=0.001, max_value=MAX_LIMIT_S)

@@ -13,8 +13,6 @@ from zlib import crc32
 
 
 class Color(StrEnum):
-    """The chart palette."""
-
     BLUE = "series-1"
     TEAL = "series-2"
     PURPLE = "series-3"

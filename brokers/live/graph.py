@@ -45,7 +45,6 @@ class Vertex:
 
     @property
     def kind(self) -> str:
-        """The vertex type: ``exchange``, ``queue``, or ``fold`` for a collapsed group of queues."""
         return self.key[0]
 
     @property

@@ -34,8 +34,6 @@ class NodeLoad:
 
 @dataclass(frozen=True, slots=True)
 class LeaderDistribution:
-    """The distribution of queue leaders across nodes."""
-
     node_loads: tuple[NodeLoad, ...]
     max_leaders: int
     is_balanced: bool

@@ -66,7 +66,6 @@ class QueueIndex:
         self._pages: OrderedDict[Hashable, tuple[tuple[int, int], Sequence[QueueKey]]] = OrderedDict()
 
     def count(self, queue_filter: QueueFilter) -> int:
-        """Return the number of matching queues."""
         with self._lock:
             return len(self._members(queue_filter).queues)
 

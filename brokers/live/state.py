@@ -73,7 +73,6 @@ class Delta:
 
 
 def merge(deltas: Iterable[Delta]) -> Delta:
-    """Combine ``deltas`` into one."""
     return reduce(Delta.__or__, deltas, Delta())
 
 
@@ -398,7 +397,6 @@ class State:
         return nodes[0].amqp if nodes else ""
 
     def running_nodes(self) -> int:
-        """Return the number of running nodes."""
         return sum(node.running for node in tuple(self.nodes.values()))
 
     @property

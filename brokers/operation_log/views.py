@@ -67,8 +67,6 @@ def filter_operations(cluster: Cluster, filters: Mapping[str, str]) -> QuerySet[
 
 
 class OperationsPage(Page):
-    """A page of the list of operations."""
-
     template = "operation_log/page.html"
     permission = "brokers.view_operation"
     supports_queue_scope = True

@@ -242,8 +242,6 @@ class AccessOperation(OperationType[P]):
 
 
 class QueueOperation(OperationType[AnyQueue]):
-    """An operation on a single queue."""
-
     def target(self, params: AnyQueue) -> str:
         return queue_name(params.vhost, params.name)
 

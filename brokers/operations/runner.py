@@ -182,7 +182,6 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
 
 
 def fail(operation: Operation, reason: str) -> None:
-    """Mark an operation as failed with ``reason``."""
     operation.state, operation.error = Operation.State.FAILED, reason
     _finish(operation)
 

@@ -27,8 +27,6 @@ MAX_RETENTION_VALUE: Final = 1_000_000
 
 
 class RetentionPage(BaseSettingsPage):
-    """The retention periods and their allowed ranges."""
-
     template = "retention/page.html"
     permission = MANAGE
     partials = ("retention/_retention.html",)

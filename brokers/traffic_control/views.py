@@ -16,8 +16,6 @@ PAUSE_DURATIONS_S: Final = (300, 900, 3600, 4 * 3600, 86_400)
 
 
 class PauseView(BulkQueueOperationView):
-    """Pause the deliveries of queues."""
-
     kind = PauseQueues()
     title = gettext_lazy("Pause %s")
     fields_template = "traffic_control/_pause_fields.html"
@@ -31,8 +29,6 @@ class PauseView(BulkQueueOperationView):
 
 
 class ResumeView(BulkQueueOperationView):
-    """Resume the deliveries of queues."""
-
     kind = ResumeQueues()
     title = gettext_lazy("Resume %s")
     fields_template = "traffic_control/_resume_fields.html"

@@ -169,7 +169,6 @@ class QueueView(ClusterView):
 
     @property
     def key(self) -> QueueKey:
-        """The queue's vhost and name."""
         return self.names["vhost"], self.names["name"]
 
     @property

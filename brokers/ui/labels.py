@@ -12,8 +12,6 @@ from django.utils.translation import gettext_lazy as lazy
 
 
 class StatusStyle(NamedTuple):
-    """The appearance of a status badge."""
-
     tone: str
     symbol: str
     label: str | Promise
@@ -72,7 +70,6 @@ CONSUMER_STATUSES: Final = {
 
 
 def status_labels(*states: str) -> dict[str, str | Promise]:
-    """Return the display label of each state."""
     return {state: STATUS_STYLES[state].label for state in states}
 
 

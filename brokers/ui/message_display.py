@@ -76,8 +76,6 @@ def message_details(rows: Sequence[Message], queue: str) -> list[MessageDetails]
 
 
 class ListedMessage(Message, total=False):
-    """A message in a list."""
-
     brief: str
     """A one-line preview of the body."""
     task: CeleryTask | None

@@ -10,7 +10,6 @@ def messages(count: int) -> str:
 
 
 def discarded(count: int) -> str:
-    """Return a sentence that reports ``count`` discarded messages."""
     return format_plural("Discarded %(count)s message.", "Discarded %(count)s messages.", count)
 
 

@@ -16,7 +16,6 @@ DEFINITION_FIELDS = (
 
 
 def default_fields(slug: str) -> dict[str, Any]:
-    """Return the default field values of a built-in rule."""
     names = (*DEFINITION_FIELDS, "name", "description", "builtin", "enabled", "cluster")
     return {name: getattr(BUILTIN_RULES[slug].rule, name) for name in names}
 

@@ -50,7 +50,6 @@ def delete_channel(channel: Channel, reason: str) -> None:
 
 
 def save_route(route: Route) -> None:
-    """Save a new or edited route."""
     with transaction.atomic():
         action = "routes.added" if route.pk is None else "routes.changed"
         route.save()

@@ -57,7 +57,6 @@ def check(settings: Mapping[str, Any]) -> None:
 
 
 def display_target(settings: Mapping[str, Any]) -> str:
-    """Return the list of recipients as text."""
     return ", ".join(settings.get("to", []))
 
 

@@ -62,7 +62,6 @@ def add_process_metrics(exposition: Exposition) -> None:
 
 
 def add_database_up(exposition: Exposition, is_up: bool) -> None:
-    """Add whether the console's database is reachable."""
     exposition.add_sample(
         f"{CONSOLE_PREFIX}database_up", "1 if the console's database is reachable", is_up, {}
     )

@@ -266,7 +266,6 @@ def severity_tone(severity: str) -> str:
 
 @register.simple_tag(takes_context=True)
 def subject_url(context: template.Context, alert: Any) -> str:
-    """Return the URL of the alert's subject."""
     return subject_url_for(context["cluster"].slug, alert)
 
 

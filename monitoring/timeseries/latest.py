@@ -45,7 +45,6 @@ class Columns:
             column[index] = values[metric]
 
     def remove(self, name: str) -> None:
-        """Remove the subject ``name`` if it exists."""
         index = self._indexes.pop(name, None)
         if index is None:
             return

@@ -124,5 +124,4 @@ BY_CODE: Final[Mapping[int, Metric]] = {metric.code: metric for metric in _METRI
 
 
 def metrics_for_kind(kind: str) -> tuple[Metric, ...]:
-    """Return the metrics that apply to subjects of ``kind``."""
     return tuple(metric for metric in _METRICS if kind in metric.kinds)

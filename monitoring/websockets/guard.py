@@ -140,4 +140,3 @@ class SocketGuard:
 
 
 guard = SocketGuard()
-"""The WebSocket authorization guard of this process."""

@@ -85,7 +85,6 @@ class Hub:
 
     @property
     def subscriber_count(self) -> int:
-        """The number of subscribed sockets."""
         with self._lock:
             return sum(len(view.subscriptions) for view in self._views.values())
 
@@ -244,4 +243,3 @@ def _send(subscription: Subscription, texts: list[str]) -> None:
 
 
 hub = Hub()
-"""The live page hub of this process."""

@@ -80,7 +80,6 @@ class ConsoleUserAdmin(UserAdmin):
 
     @admin.display(description="roles")
     def roles(self, user: User) -> str:
-        """Return the user's role names."""
         names = [group.name for group in user.groups.all()]
         return ", ".join(["superuser"] * user.is_superuser + names) or "none"
 
@@ -91,7 +90,6 @@ class ConsoleUserAdmin(UserAdmin):
 
     @admin.action(description="Enable: allow sign-in", permissions=["change"])
     def enable(self, request: HttpRequest, users: QuerySet[User]) -> None:
-        """Reactivate the selected users."""
         self._set_active(request, users, active=True)
 
     @admin.action(description=lazy("Sign out everywhere and revoke API tokens"), permissions=["change"])
@@ -145,8 +143,6 @@ if admin.site.is_registered(Group):
 
 @admin.register(Group)
 class RoleAdmin(admin.ModelAdmin):
-    """Roles, their permissions and their number of users."""
-
     list_display = ("name", "user_count")
     search_fields = ("name",)
     filter_horizontal = ("permissions",)
@@ -169,7 +165,6 @@ class RoleAdmin(admin.ModelAdmin):
 
     @admin.display(description="users")
     def user_count(self, group: Group) -> int:
-        """Return the number of users who have the role."""
         return group.user_set.count()
 
 
@@ -191,5 +186,4 @@ class ApiTokenAdmin(ReadOnlyAdmin):
         messages.success(request, _("Revoked %(count)d tokens.") % {"count": len(tokens)})
 
     def has_revoke_permission(self, request: HttpRequest) -> bool:
-        """Allow users who may manage API tokens."""
         return request.user.has_perm("accounts.change_apitoken")

@@ -10,8 +10,6 @@ from django.utils.translation import gettext_lazy as _
 
 
 class AccountsConfig(AppConfig):
-    """Users and roles."""
-
     name = "mqconsole.accounts"
     verbose_name = _("Users")
 

@@ -32,8 +32,6 @@ def _new_session_salt() -> str:
 
 
 class UserManager(BaseUserManager["User"]):
-    """Django's manager for users."""
-
     use_in_migrations = False
 
     def with_grant(self) -> models.QuerySet[User]:
@@ -313,7 +311,6 @@ class ApiToken(models.Model):
         return "expired" if self.expires <= timezone.now() else "valid"
 
     def revoke(self) -> None:
-        """Revoke the token permanently."""
         if self.revoked is None:
             self.revoked = timezone.now()
             self.save(update_fields=["revoked"])

@@ -10,8 +10,6 @@ from mqconsole.audit.models import Event
 
 @admin.register(Event)
 class AuditAdmin(ReadOnlyAdmin):
-    """The list of audit events."""
-
     list_display = ("seq", "at", "kind", "actor", "token", "address", "cluster", "subject")
     list_filter = ("kind", "cluster", "at")
     search_fields = ("subject", "actor", "token", "details")

@@ -5,8 +5,6 @@ from django.utils.translation import gettext_lazy as _
 
 
 class AuditConfig(AppConfig):
-    """The app config, which connects the signal receivers that write audit events."""
-
     name = "mqconsole.audit"
     label = "audit"
     verbose_name = _("Audit log")

@@ -75,7 +75,6 @@ ACTION_LABELS: Final = {
 
 
 def action_label(event: Event) -> str:
-    """Return the label of the event's action."""
     if event.kind.startswith(OPERATION_STATE_PREFIX):
         return operation_title(str(event.parsed_details.get("kind", "")))
     group, _, action = event.kind.partition(".")

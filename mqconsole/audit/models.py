@@ -53,7 +53,6 @@ class Event(models.Model):
 
     @property
     def parsed_details(self) -> dict[str, Any]:
-        """``details`` decoded from JSON."""
         details: dict[str, Any] = json.loads(self.details)
         return details
 

@@ -25,8 +25,6 @@ UNTRACED_PATH_PREFIXES: Final = ("/healthz", "/readyz", "/metrics", "/static/")
 
 
 class _Span(Span):
-    """A ``Span`` backed by an OpenTelemetry span."""
-
     def __init__(self, span: trace.Span) -> None:
         self._span = span
 

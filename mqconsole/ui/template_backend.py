@@ -16,8 +16,6 @@ _SURROGATES = re.compile("[\ud800-\udfff]")
 
 
 class Templates(DjangoTemplates):
-    """The template backend for all pages."""
-
     def get_template(self, template_name: str) -> Template:
         template = super().get_template(template_name)
         return _Template(template.template, self)

@@ -152,8 +152,6 @@ class SetVHostView(AccessControlView):
 
 
 class DeleteVHostView(AccessControlView):
-    """Delete a virtual host and everything in it."""
-
     kind = DeleteVHost()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete virtual host %s")
@@ -253,8 +251,6 @@ class SetUserLimitsView(AccessControlView):
 
 
 class DeleteBrokerUserView(AccessControlView):
-    """Delete a broker user and its permissions."""
-
     kind = DeleteBrokerUser()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete user %s")
@@ -289,8 +285,6 @@ class SetPermissionView(AccessControlView):
 
 
 class ClearPermissionView(AccessControlView):
-    """Clear a user's permissions for one virtual host."""
-
     kind: ClassVar[OperationType] = ClearPermission()
     title = gettext_lazy("Clear the permissions of %(user)s in %(vhost)s")
     parent = "settings-user", "user"
@@ -310,7 +304,5 @@ class SetTopicPermissionView(SetPermissionView):
 
 
 class ClearTopicPermissionView(ClearPermissionView):
-    """Clear a user's topic permissions for one exchange."""
-
     kind = ClearTopicPermission()
     title = gettext_lazy("Clear the topic permissions of %(user)s on exchange %(exchange)s")

@@ -9,8 +9,6 @@ from brokers.ui.settings_base import BrokerSettingsPage
 
 
 class VHostsPage(BrokerSettingsPage):
-    """Virtual hosts of the broker."""
-
     template = "access/vhosts.html"
     partials = ("access/_vhosts.html",)
 

@@ -92,7 +92,6 @@ class DeliveredMessage:
 
     @property
     def headers(self) -> dict[str, object]:
-        """Return the application headers, decoded from the content header."""
         return dict(decode_properties(self.header).headers or {})
 
 
@@ -383,7 +382,6 @@ class AmqpClient:
     # -- Publishing --
 
     def enable_confirms(self) -> None:
-        """Enable publisher confirms on the channel."""
         self.call(methods.ConfirmSelect(), methods.ConfirmSelectOk)
 
     def publish(self, exchange: str, key: str, header: bytes, body: bytes, marker: bytes) -> int:

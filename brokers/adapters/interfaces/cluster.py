@@ -47,7 +47,7 @@ class Cluster(ABC):
     """A broker cluster, with blocking calls for views and tasks and an async stream for live pages.
 
     Instances are thread-safe. For failures on the cluster's side, all methods raise only ``ClusterError`` and
-    its subclasses.
+    its subclasses. A method that returns another interface raises ``RequestRejected`` if that is unsupported.
     """
 
     unsupported_capabilities: Mapping[Capability, str] = {}
@@ -144,22 +144,18 @@ class Cluster(ABC):
         """
 
     def content(self) -> Content:
-        """Return the interface for backups. Raises ``RequestRejected`` if unsupported."""
+        """Return the interface for backups and restores."""
         raise RequestRejected(_("this cluster type does not support queue backups"))
 
     def dead_letters(self) -> DeadLetters:
-        """Return the interface for dead letters. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support browsing dead letters"))
 
     def logs(self) -> Logs:
-        """Return the interface for archiving the queues' Raft logs. Raises ``RequestRejected`` if unsupported."""
+        """Return the interface for archiving the queues' Raft logs."""
         raise RequestRejected(_("this cluster type does not support continuous backup (archiving) of queues"))
 
     def retained(self) -> Retained:
-        """Return the interface for browsing and replaying past messages.
-
-        Raises ``RequestRejected`` if unsupported.
-        """
+        """Return the interface for browsing and replaying past messages."""
         raise RequestRejected(_("this cluster type does not keep messages after they are consumed"))
 
     def histories(self) -> Histories | None:
@@ -177,31 +173,25 @@ class Cluster(ABC):
         return None
 
     def clients(self) -> Clients:
-        """Return the interface for connections and consumers. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support listing clients"))
 
     def topology(self) -> Topology:
-        """Return the interface for exchanges and bindings. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support viewing the topology"))
 
     def traffic_control(self) -> TrafficControl:
-        """Return the interface for pausing and resuming queues. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(self.unsupported_capabilities["control_traffic"])
 
     def messages(self) -> Messages:
-        """Return the interface for peeking and publishing. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support browsing messages"))
 
     def tail(self, source: TailSource) -> Tail:
-        """Return a live tail that has not started yet. Raises ``RequestRejected`` if unsupported."""
+        """Return a live tail that has not started yet."""
         raise RequestRejected(_("this cluster type does not support live tails"))
 
     def administration(self) -> Administration:
-        """Return the interface for users and virtual hosts. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support administration from the console"))
 
     def node_control(self) -> Nodes:
-        """Return the interface for node maintenance. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support node management"))
 
     def connector(
@@ -226,7 +216,6 @@ class Cluster(ABC):
         raise RequestRejected(self.unsupported_capabilities["kill_leader"])
 
     def shovels(self) -> Shovels:
-        """Return the interface for shovels. Raises ``RequestRejected`` if unsupported."""
         raise RequestRejected(_("this cluster type does not support shovels"))
 
     def amqp_addresses(self) -> tuple[str, ...]:

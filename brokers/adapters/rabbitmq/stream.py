@@ -169,7 +169,6 @@ class Stream:
         self._client.send_heartbeat()
 
     def close(self) -> None:
-        """Close the connections."""
         for connection in (self._connection, self._index):
             if connection is not None:
                 connection.close()

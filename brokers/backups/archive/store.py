@@ -46,7 +46,6 @@ class ArchiveStore(Store):
             (self._folder(name) / folder).mkdir(exist_ok=True)
 
     def exists(self, name: str, file: str) -> bool:
-        """Return whether ``file`` exists in the archive."""
         try:
             return bool(self._files.exists(self._path(name, file)))
         except OSError as error:

@@ -193,7 +193,6 @@ class RecoverView(OperationView):
     has_live_preview = True
     submission_inputs = ("at",)
     recovery_form: RecoveryPointForm | None = None
-    """The parsed form, cached for the request."""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         if not self.cluster.archives.exists():
@@ -330,8 +329,6 @@ class ScheduleView(ProtectionView):
 
 
 class ArchiveView(ProtectionView):
-    """Configure the cluster's continuous archive."""
-
     required_capability = "archive"
     kind = SetArchive()
     title = gettext_lazy("Continuous archive")

@@ -52,8 +52,6 @@ class Notice:
 
 
 class OverviewPage(Page):
-    """The overview page of a cluster."""
-
     permission = VIEW
     template = "clusters/overview/page.html"
     section = "overview"

@@ -26,8 +26,6 @@ class SettingsPage(BaseSettingsPage):
 
 
 class ClustersPage(BaseSettingsPage):
-    """The list of clusters that this console manages."""
-
     template = "clusters/settings/clusters.html"
     permission = MANAGE
     partials = ("clusters/settings/_clusters.html",)

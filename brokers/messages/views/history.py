@@ -158,8 +158,6 @@ class _HistoryOperationView(QueueOperationView):
 
 
 class EnableHistoryView(_HistoryOperationView):
-    """Enable history retention for a queue."""
-
     title = gettext_lazy("Enable history for %s")
     fields_template = "messages/history/_enable_fields.html"
     has_live_preview = True

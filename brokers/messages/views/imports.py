@@ -57,8 +57,6 @@ class UploadMessagesView(ClusterView):
 
 
 class ImportMessagesView(QueueOperationView):
-    """Publish the messages of an upload."""
-
     kind = ImportMessages()
     title = TITLE
     hidden_inputs = ("upload",)

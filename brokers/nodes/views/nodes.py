@@ -39,8 +39,6 @@ USAGE_CACHE_TTL_S: Final = 2
 
 
 class NodePage(Page):
-    """The live detail page of one node."""
-
     permission = VIEW
     template = "nodes/detail/page.html"
     section = "nodes"
@@ -192,8 +190,6 @@ class NodeOperationView(OperationView):
 
 
 class DrainView(NodeOperationView):
-    """Drain a node for maintenance."""
-
     kind = DrainNode()
     title = gettext_lazy("Drain %s")
     inputs = ("clients",)
@@ -205,8 +201,6 @@ class DrainView(NodeOperationView):
 
 
 class ReturnNodeToServiceView(NodeOperationView):
-    """Return a drained node to service."""
-
     kind = ReturnNodeToService()
     title = gettext_lazy("Return %s to service")
 
@@ -220,8 +214,6 @@ class RestartView(NodeOperationView):
 
 
 class KillView(NodeOperationView):
-    """Kill and restart an unresponsive node."""
-
     kind = KillNode()
     confirm_label = gettext_lazy("Kill and restart")
     title = gettext_lazy("Kill and restart %s")
@@ -235,8 +227,6 @@ class ScanDiskView(NodeOperationView):
 
 
 class RemoveNodeView(NodeOperationView):
-    """Remove a node from the cluster permanently."""
-
     kind = RemoveNode()
     confirm_label = gettext_lazy("Remove node permanently")
     title = gettext_lazy("Remove %s from the cluster")
@@ -250,8 +240,6 @@ class AllNodesOperationView(OperationView):
 
 
 class AddNodeView(AllNodesOperationView):
-    """Add a node to the cluster."""
-
     kind = AddNode()
     title = gettext_lazy("Add node")
 
@@ -290,15 +278,11 @@ class UpgradeView(AllNodesOperationView):
 
 
 class RebalanceView(AllNodesOperationView):
-    """Rebalance queue leaders now."""
-
     kind = Rebalance()
     title = gettext_lazy("Rebalance queue leaders")
 
 
 class AutomaticBalanceView(AllNodesOperationView):
-    """Enable or disable automatic leader rebalancing."""
-
     kind = SetAutoRebalance()
     confirm_label = gettext_lazy("Apply change")
     hidden_inputs = ("enabled",)

@@ -123,8 +123,6 @@ MAX_MOVE_CHOICES: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class ReplicaAction:
-    """A link to an operation on a queue's replicas."""
-
     text: str
     href: str
     group: str

@@ -23,15 +23,11 @@ from brokers.ui.queue_dialogs import (
 
 
 class PurgeView(BulkQueueOperationView):
-    """Purge the ready messages from queues."""
-
     kind = Purge()
     title = gettext_lazy("Purge %s")
 
 
 class DeleteQueueView(BulkQueueOperationView):
-    """Delete queues and their messages."""
-
     kind = DeleteQueue()
     confirm_label = gettext_lazy("Delete")
     title = gettext_lazy("Delete %s")
@@ -47,8 +43,6 @@ class DeleteQueueView(BulkQueueOperationView):
 
 
 class TransferLeadersView(BulkQueueOperationView):
-    """Transfer the leadership of queues to another node."""
-
     kind = TransferLeaders()
     title = gettext_lazy("Transfer the leadership of %s")
     fields_template = "queues/_transfer_fields.html"
@@ -61,8 +55,6 @@ class TransferLeadersView(BulkQueueOperationView):
 
 
 class DeclareQueueView(FormOperationView):
-    """Declare a queue."""
-
     kind = DeclareQueue()
     confirm_label = gettext_lazy("Declare")
     title = gettext_lazy("Declare a queue")

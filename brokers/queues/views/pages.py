@@ -239,12 +239,10 @@ class BaseQueuePage(Page):
 
     @property
     def key(self) -> tuple[str, str]:
-        """The queue's vhost and name."""
         return self.names["vhost"], self.names["name"]
 
     @property
     def title(self) -> str:
-        """The queue's display name."""
         return queue_name(*self.key)
 
     def is_affected_by(self, delta: Delta) -> bool:
@@ -284,8 +282,6 @@ class BaseQueuePage(Page):
 
 
 class QueuePage(BaseQueuePage):
-    """The overview of one queue."""
-
     template = "queues/detail/page.html"
     tab = "queue"
 

@@ -42,8 +42,6 @@ REGEX_METACHARACTER: Final = re.compile(r"[.^$*+?{}\[\]\\|()]")
 
 
 class DeclareExchangeView(FormOperationView):
-    """Declare an exchange."""
-
     kind = DeclareExchange()
     confirm_label = gettext_lazy("Declare")
     title = gettext_lazy("Declare an exchange")
@@ -84,8 +82,6 @@ class ExchangeOperationView(OperationView):
 
 
 class DeleteExchangeView(ExchangeOperationView):
-    """Delete an exchange and its bindings."""
-
     kind = DeleteExchange()
     title = gettext_lazy("Delete exchange %s")
     parent = ("exchanges",)

@@ -81,8 +81,6 @@ class ReleaseDelayedView(ExchangeOperationView):
 
 
 class DiscardDelayedView(ReleaseDelayedView):
-    """Discard delayed messages."""
-
     kind = DiscardDelayed()
     confirm_label = gettext_lazy("Discard")
     title = gettext_lazy("Discard from %s")

@@ -50,7 +50,6 @@ class GraphPage(PollingPage):
 
     @property
     def vhost(self) -> str:
-        """The virtual host that the graph shows."""
         return self.params.get("vhost") or default_vhost(get_state(self.cluster).vhosts)
 
     def link(self, key: VertexKey) -> str:
@@ -163,8 +162,6 @@ def parse_headers(text: str, json_types: tuple[type, ...] = (str, int, float, bo
 
 
 class ExchangesPage(ListingPage):
-    """All exchanges."""
-
     template = "topology/exchanges.html"
     section = "topology"
     poll_interval_s = REFRESH_INTERVAL_S

@@ -40,7 +40,6 @@ class AlertActionView(DialogView):
 
     @property
     def note(self) -> str:
-        """The note that the user entered."""
         return self.request.POST.get("note", "").strip()[:MAX_NOTE_LENGTH]
 
     def context(self) -> dict[str, Any]:

@@ -33,8 +33,6 @@ MAX_EARLIER_SHOWN: Final = 5
 
 
 class AlertPage(AlertsTab):
-    """Shows one alert."""
-
     template = "alerts/alert.html"
     supports_queue_scope = True
 

@@ -26,8 +26,6 @@ COLUMNS: Final = (
 
 
 class AlertsHistoryPage(AlertsTab):
-    """Lists the alerts that have fired."""
-
     template = "alerts/history.html"
     supports_queue_scope = True
     partials = ("alerts/_history.html",)

@@ -100,13 +100,11 @@ def rule_name(rule: Rule) -> str:
 
 
 def metric_title(metric: str) -> str:
-    """Return the display title of ``metric``."""
     definition = METRICS.get(metric)
     return str(definition.title) if definition is not None else metric
 
 
 def format_metric_value(value: float | None, metric: str) -> str:
-    """Format ``value`` with the unit of ``metric``."""
     if value is None:
         return UNKNOWN
     unit = unit_of(metric)

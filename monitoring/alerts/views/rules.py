@@ -95,8 +95,6 @@ class RuleActionView(DialogView):
 
 
 class ToggleRuleView(RuleActionView):
-    """Enables or disables a rule."""
-
     template = "alerts/rules/_toggle.html"
 
     def perform(self) -> str:
@@ -106,8 +104,6 @@ class ToggleRuleView(RuleActionView):
 
 
 class RestoreRuleView(RuleActionView):
-    """Resets a built-in rule to its defaults."""
-
     template = "alerts/rules/_restore.html"
 
     def perform(self) -> str:

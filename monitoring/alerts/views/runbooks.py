@@ -105,8 +105,6 @@ class RunbookPage(PermissionRequiredMixin, View):
 
 
 class RunbooksView(RunbookPage):
-    """Lists all runbooks."""
-
     def get(self, request: HttpRequest) -> HttpResponse:
         runbooks = [runbook for slug in slugs() if (runbook := find(slug)) is not None]
         return render(
@@ -115,8 +113,6 @@ class RunbooksView(RunbookPage):
 
 
 class RunbookView(RunbookPage):
-    """Shows one runbook."""
-
     def get(self, request: HttpRequest, slug: str) -> HttpResponse:
         runbook = find(slug)
         if runbook is None:

@@ -106,7 +106,6 @@ class SilenceForm(SuppressionForm):
         return cleaned
 
     def end_time(self) -> datetime:
-        """Return the time at which the silence expires."""
         until: datetime | None = self.cleaned_data["until"]
         if self.cleaned_data["duration"] == UNTIL and until is not None:
             return until

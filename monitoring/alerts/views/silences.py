@@ -61,16 +61,12 @@ def has_ended(row: Suppression, now: Any) -> bool:
 
 
 class SilencesPage(SuppressionsPage):
-    """Lists the silences."""
-
     template = "alerts/silences.html"
     partials = ("alerts/_silences.html",)
     model = Silence
 
 
 class MaintenanceWindowsPage(SuppressionsPage):
-    """Lists the maintenance windows."""
-
     template = "alerts/windows.html"
     partials = ("alerts/_windows.html",)
     model = MaintenanceWindow
@@ -84,7 +80,6 @@ class CreateSuppressionView(DialogView):
     success_message: ClassVar[str | Promise]
 
     def initial(self) -> dict[str, Any]:
-        """Return the initial form data."""
         raise NotImplementedError
 
     @cached_property
@@ -122,8 +117,6 @@ class CreateSilenceView(CreateSuppressionView):
 
 
 class CreateMaintenanceWindowView(CreateSuppressionView):
-    """Creates a maintenance window."""
-
     template = "alerts/_window.html"
     parent = ("windows",)
     form_class = MaintenanceWindowForm
@@ -156,8 +149,6 @@ class EndSuppressionView(DialogView):
 
 
 class EndSilenceView(EndSuppressionView):
-    """Ends a silence."""
-
     model = Silence
     parent = ("silences",)
     success_message = gettext_lazy("Silence ended.")

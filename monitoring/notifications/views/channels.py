@@ -32,8 +32,6 @@ class NotificationsPart(BaseSettingsPage):
 
 
 class NotificationChannelsPage(NotificationsPart):
-    """Lists the channels and their delivery status."""
-
     template = "notifications/channels.html"
     partials = ("notifications/_channels.html",)
 
@@ -60,8 +58,6 @@ class NotificationChannelsPage(NotificationsPart):
 
 
 class ChannelView(ClusterView):
-    """Base class for actions on a channel."""
-
     permission_required = MANAGE
 
     def channel(self) -> Channel:

@@ -126,8 +126,6 @@ CHANNEL_FORMS: Final[dict[str, type[ChannelForm]]] = {
 
 
 class RouteForm(forms.ModelForm):
-    """A route, which selects the alerts that a channel receives."""
-
     labels = LabelsField(max_length=MAX_TEXT_LENGTH, required=False, max_labels=MAX_ROUTE_LABELS)
     minutes = forms.IntegerField(min_value=0, max_value=7 * 24 * 60, required=False)
     position = forms.IntegerField(min_value=0, max_value=999, required=False)

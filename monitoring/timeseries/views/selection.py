@@ -99,12 +99,10 @@ class SeriesQuery:
 
     @property
     def from_text(self) -> str:
-        """The start time, formatted for its form field."""
         return format_timestamp(round(self.start))
 
     @property
     def to_text(self) -> str:
-        """The end time, formatted for its form field."""
         return format_timestamp(round(self.end))
 
 

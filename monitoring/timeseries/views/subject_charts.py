@@ -63,8 +63,6 @@ class QueueChartsPage(BaseQueuePage):
 
 
 class NodeChartsPage(NodePage):
-    """A node's charts."""
-
     template = "nodes/detail/charts.html"
     partials = ("nodes/detail/_state.html",)
 
@@ -98,8 +96,6 @@ class _ChartsView(PageView):
 
 
 class QueueChartsView(_ChartsView):
-    """Shows the charts of a queue."""
-
     page_class = QueueChartsPage
     kind = "queue"
     groups = QUEUE_CHARTS
@@ -110,8 +106,6 @@ class QueueChartsView(_ChartsView):
 
 
 class NodeChartsView(_ChartsView):
-    """Shows the charts of a node."""
-
     page_class = NodeChartsPage
     kind = "node"
     groups = NODE_CHARTS

@@ -34,8 +34,6 @@ SCOPE_FIELDS: Final = ("clusters", "vhosts", "queues")
 
 
 class RolesPage(BaseSettingsPage):
-    """The settings page that lists all roles."""
-
     template = "accounts/settings/roles.html"
     permission = MANAGE
 

@@ -34,8 +34,6 @@ MAX_TOKENS_SHOWN = 100
 
 
 class TokenForm(forms.Form):
-    """A new token's name, scope, clusters and lifetime."""
-
     name = forms.CharField(label=lazy("Name"), max_length=80)
     scope = forms.ChoiceField(label=lazy("Scope"), choices=ApiToken.Scope.choices)
     clusters = forms.ModelMultipleChoiceField(Cluster.objects.none(), required=False)

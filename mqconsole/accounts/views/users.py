@@ -48,8 +48,6 @@ class UsersPage(BaseSettingsPage):
 
 
 class UserForm(forms.ModelForm):
-    """A user's details, roles and active state."""
-
     class Meta:
         model = User
         fields = ("username", "first_name", "last_name", "email", "groups", "is_active")
