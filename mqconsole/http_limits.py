@@ -165,7 +165,7 @@ class LimitedRequest(WebRequest):
 
     def gotLength(self, length: int | None) -> None:
         super().gotLength(length)
-        # Meant for proxies, but Daphne accepts it from any client and puts it before every URL of the page.
+        # This header is for proxies, but Daphne accepts it from any client and prefixes all URLs with it.
         self.requestHeaders.removeHeader(b"Daphne-Root-Path")
         if self._is_from_management_port():
             # All clients of that port share its address, and it limits the connections of each of them.

@@ -23,7 +23,7 @@ SHARED_MODULES: Final = (
 
 
 def main() -> None:
-    # Collections would free little, and new objects in the gaps would make each process copy those pages.
+    # Garbage collection would free little, and reusing the freed memory would copy shared pages in each process.
     gc.disable()
 
     import django

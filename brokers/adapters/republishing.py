@@ -41,7 +41,10 @@ _DESCRIPTIONS: Final[Mapping[Alteration, str]] = {
 
 
 def describe_alteration(alteration: Alteration, messages: int) -> str:
-    """Return a warning that tells how republishing changes ``messages`` messages, why, and how to avoid it."""
+    """Return a warning about one change that republishing makes, with its cause and how to avoid it.
+
+    ``messages`` is the number of affected messages.
+    """
     return _(_DESCRIPTIONS[alteration]) % f"{messages:,}"
 
 

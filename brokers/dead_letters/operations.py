@@ -374,7 +374,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
             **counts,
             "dead_lettered_elsewhere": elsewhere,
             "not_watched": not_watched,
-            **_uncertainty(cursor),
+            **_unverified_result_fields(cursor),
         }
 
     def summary(self, result: Mapping[str, Any]) -> str:
@@ -428,8 +428,8 @@ def _reporting_duplicates(in_doubt: int) -> Iterator[None]:
 
 def dead_lettered_again_in(name: str, result: Mapping[str, Any]) -> list[str]:
     """Return the queues to which redriven messages were dead-lettered again."""
-    own = [name] if result.get("dead_lettered_again") else []
-    return own + list(result.get("dead_lettered_elsewhere") or ())
+    same_queue = [name] if result.get("dead_lettered_again") else []
+    return same_queue + list(result.get("dead_lettered_elsewhere") or ())
 
 
 def search_query_for_run(run: str) -> str:
@@ -648,7 +648,7 @@ def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
     return (max_messages, True) if max_messages < MAX_BATCH_MESSAGES else (MAX_BATCH_MESSAGES, False)
 
 
-def _uncertainty(cursor: Mapping[str, Any]) -> dict[str, Any]:
+def _unverified_result_fields(cursor: Mapping[str, Any]) -> dict[str, Any]:
     """Return the number of selected messages that were never found, and whether acks may be lost."""
     handled = cursor.get("done", 0) + sum(cursor.get("kept", {}).values())
     return {
@@ -801,7 +801,11 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
         return self.partial_result({**counts.as_json(), "all": params.count})
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
-        return {"done": cursor.get("done", 0), "kept": cursor.get("kept", {}), **_uncertainty(cursor)}
+        return {
+            "done": cursor.get("done", 0),
+            "kept": cursor.get("kept", {}),
+            **_unverified_result_fields(cursor),
+        }
 
     def verify_result(
         self, cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]

@@ -94,7 +94,7 @@ class Chart:
     marks: Sequence[Annotation] = ()
 
     def with_annotations(self, marks: Iterable[Annotation]) -> Chart:
-        """Return a copy with those ``marks`` added that fall within the chart's time range."""
+        """Return a copy that also has the ``marks`` within the chart's time range."""
         visible = Axes(self.end - WINDOW_S, self.end, self.top).place(marks)
         return replace(self, marks=(*self.marks, *visible))
 

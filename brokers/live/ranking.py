@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 MAX_CACHE_ENTRIES: Final = 200
 """The size of each LRU cache of sort orders, filter results, counts and result pages."""
 SPARSE_FILTER_RATIO: Final = 8
-"""If fewer than one in this many queues match, sort the matches instead of scanning the full order."""
+"""If fewer than 1/n of the queues match a filter, sorting the matches is faster than scanning all queues."""
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")

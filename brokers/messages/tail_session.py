@@ -28,11 +28,11 @@ logger = logging.getLogger(__name__)
 READ_INTERVAL_S: Final = 0.5
 RETRY_INTERVAL_S: Final = 2.0
 IDLE_RATIO: Final = 4
-"""After rendering for t seconds, a session pauses for this multiple of t, but for less than its lease."""
+"""A session pauses for this multiple of its last rendering time, but never long enough to lose its lease."""
 MAX_SESSIONS: Final = 16
 """The number of tails that one web process reads at a time, in all clusters."""
 MAX_SESSIONS_PER_USER: Final = 4
-"""Keeps one user, who may have access to a single queue, from taking all tails."""
+"""Prevents one user, who may have access to only one queue, from using all of ``MAX_SESSIONS``."""
 MAX_KEPT_ROWS: Final = 50
 MAX_KEPT_CHARS: Final = 2 << 20
 """Limits the HTML that is kept for browsers that join or reconnect."""

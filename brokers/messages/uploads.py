@@ -35,11 +35,11 @@ from brokers.utils.translatable import gettext as _
 MAX_UPLOAD_BYTES: Final = 15 << 20
 """The max size of a file that is sent over HTTP. With its form, it fits in the request body of any user."""
 MAX_UNPACKED_UPLOAD_BYTES: Final = 128 << 20
-"""The max size of such a file after decompression."""
+"""The max size of a file that is sent over HTTP, after decompression."""
 MAX_UPLOAD_LINE_BYTES: Final = 24 << 20
-"""The max line of such a file. It holds a body of 16 MiB, which is RabbitMQ's default limit, in base64."""
+"""The max line length of a file that is sent over HTTP. Enough for a 16 MiB body (RabbitMQ's limit) in base64."""
 MAX_UPLOAD_CPU_S: Final = 20.0
-"""The CPU time for checking such a file. Its size is no bound, because short lines cost far more per byte."""
+"""The max CPU time to validate a file that is sent over HTTP. Many short lines are slow even in a small file."""
 MAX_LINE_BYTES: Final = MAX_MESSAGE_BYTES * 3 // 2
 """Enough for the largest body in base64, and its properties."""
 MAX_METADATA_BYTES: Final = 2 << 20

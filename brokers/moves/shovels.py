@@ -132,7 +132,7 @@ class ShovelLink:
 
     @property
     def _password(self) -> str:
-        """Derived rather than stored, so every process that resumes the move gets the same password."""
+        """Derive the password, so that a process that resumes the move gets the same one without storing it."""
         return salted_hmac(_PASSWORD_SALT, self.name, algorithm="sha256").hexdigest()
 
     def connected(self) -> frozenset[str]:

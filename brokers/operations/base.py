@@ -166,7 +166,10 @@ class OperationType(ABC, Generic[P]):
         return self.parameter_model.load(values)
 
     def target(self, params: P) -> str:
-        """Return the name of the affected queue, node or other object. It allows one open operation per type."""
+        """Return the name of the affected queue, node or other object.
+
+        Only one operation of each type can be in progress on the same target.
+        """
         return self.target_template.format_map(dict(params))
 
     def is_destructive(self, params: P) -> bool:

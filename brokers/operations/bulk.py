@@ -41,10 +41,10 @@ MAX_BULK_QUEUES: Final = 20_000
 CHECKPOINT_INTERVAL_S: Final = 1.0
 """Interval at which a worker saves its progress."""
 MAX_COUNTED_QUEUES: Final = 20
-"""Queues up to which a plan counts messages one queue at a time instead of using the statistics."""
+"""Max queues for which a plan requests exact message counts. For more queues, it uses the statistics."""
 MAX_RECHECKS_PER_STEP: Final = 1000
 STATISTICS_TIMEOUT_S: Final = 15.0
-"""Time for a change to appear in a queue's statistics, where nothing more current is available."""
+"""Time to wait for a change to appear in a queue's statistics, if the broker has no more current source."""
 MANY_SUFFIX: Final = "-many"
 
 
@@ -233,7 +233,7 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
         return asdict(progress)
 
     def _recheck(self, cluster: Cluster, params: Queues, progress: Progress) -> None:
-        """Check again the queues whose change was not visible yet, and stop tracking those where it now is."""
+        """Check the unconfirmed queues again, and remove those whose change is visible now."""
         recent = progress.unconfirmed[-MAX_RECHECKS_PER_STEP:]
         progress.unconfirmed[-MAX_RECHECKS_PER_STEP:] = [
             entry for entry in recent if self.inner.problem(cluster, params, *entry)

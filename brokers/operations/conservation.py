@@ -224,7 +224,7 @@ def count_retained(
         return replace(shortfall, possible_cause=f"TTL: {behavior.ttl:,} ms")
     if is_upper_bound or has_ttl_elapsed or behavior.settings.deduplication is not None:
         return conserved
-    # RabbitMQ has no trace of an AMQP 1.0 consumer that has left, and it reports basic.get seconds late.
+    # RabbitMQ keeps no record of a disconnected AMQP 1.0 consumer, and it reports basic.get seconds late.
     return shortfall if is_locked or _has_no_removals(queue, baseline) else conserved
 
 

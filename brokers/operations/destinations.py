@@ -266,12 +266,16 @@ class Destinations:
         ]
         risks = [risk for remainder in remainders for risk in preflight(remainder)]
         refuse_if(risk_refusal(risks, self._params))
-        # Many destinations make a check slow, and the run must still get most of the time.
+        # A check of many destinations is slow. Check less often then, so that most time is spent on sending.
         now = time.monotonic()
         self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
 
     def tallies(self, result: Mapping[str, Any], undelivered: int) -> Iterator[Tally]:
-        """Count the messages that each destination retained. Any of them may lack all ``undelivered`` messages."""
+        """Count the messages that each destination retained.
+
+        ``undelivered`` messages were not sent. Their destinations are unknown, so they are subtracted from every
+        queue.
+        """
         transfers = self.transfers(waits_for_sizes=False)
         queues = self._cluster.recount_all([transfer.destination for transfer in transfers])
         for transfer, queue in zip(transfers, queues, strict=True):

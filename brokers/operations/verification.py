@@ -43,9 +43,11 @@ def conclude(kind: OperationType[P], cluster: Cluster, params: P, result: Mappin
         return Outcome(Operation.State.DONE, dict(result), kind.summary(result))
     stored = {**result, "problems": problems}
     if kind.has_partial_success(params, result, problems):
-        summary = join_texts(" ", (_("Partially completed."), kind.summary(result), *_abridge(problems)))
+        summary = join_texts(
+            " ", (_("Partially completed."), kind.summary(result), *_truncate_problems(problems))
+        )
         return Outcome(Operation.State.PARTIAL, stored, summary)
-    return Outcome(Operation.State.FAILED, stored, error=join_texts(" ", _abridge(problems)))
+    return Outcome(Operation.State.FAILED, stored, error=join_texts(" ", _truncate_problems(problems)))
 
 
 def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> list[str]:
@@ -63,7 +65,7 @@ def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapp
         time.sleep(POLL_INTERVAL_S)
 
 
-def _abridge(problems: list[str]) -> list[str]:
+def _truncate_problems(problems: list[str]) -> list[str]:
     if len(problems) <= MAX_PROBLEMS_IN_SUMMARY:
         return problems
     return [*problems[:MAX_PROBLEMS_IN_SUMMARY], _("Problems in total: %s.") % f"{len(problems):,}"]

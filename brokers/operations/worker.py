@@ -371,7 +371,7 @@ class _Attempt:
 
     @property
     def _cleared_instructions(self) -> dict[str, str]:
-        """The changes that clear user instructions, which are obsolete once the operation is paused or ended."""
+        """The field values that remove the instructions for the user when the operation is paused or ends."""
         return {"step": ""} if self._kind.has_instructions else {}
 
     def _report_end(self, state: Operation.State) -> None:

@@ -199,7 +199,7 @@ def authorized_cluster(
 ) -> Cluster:
     """Return the cluster named in the URL parameters ``names``, with the permissions of ``principal``.
 
-    ``cluster.reach`` is the scope of the first requirement's permission. Raises ``AccessDenied``, and ``Http404``
+    ``cluster.scope`` is the scope of the first requirement's permission. Raises ``AccessDenied``, and ``Http404``
     if the cluster does not exist or lies entirely outside that scope.
     """
     # The permission is checked first because even the existence of a cluster must not be disclosed.

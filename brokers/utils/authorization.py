@@ -86,7 +86,7 @@ class Access:
 
 
 class AccessDenied(PermissionDenied):
-    """A principal lacks a permission. The message is for the user and names no resource, which may be a secret."""
+    """A principal lacks a permission. The message is shown to the user, so it must not name hidden resources."""
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from django.db.models import Model, Q, QuerySet
 from django.utils import timezone
 
 MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
-"""A lease that expires this much later than its duration allows predates a clock reset, and counts as expired."""
+"""A lease that ends this much later than expected was taken before the clock was set back. It counts as expired."""
 MAX_RENEWAL_S: Final = 600.0
 """After this time the holder is considered hung: renewal stops and another process may take over."""
 _PROC: Final = Path("/proc")

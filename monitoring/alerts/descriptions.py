@@ -28,7 +28,7 @@ def describe(alert: Alert) -> str:
     problem = _with_names(describe_problem(rule, alert.subject, alert.fired_value), alert)
     if alert.resolved is not None:
         return problem
-    default = _default_of(rule)
+    default = _builtin_rule_of(rule)
     if alert.value is None or (default is not None and "{value}" not in default.message):
         return _("Recovering. When it fired: {problem}").format(problem=problem)
     return _("Recovering (now {value}). When it fired: {problem}").format(
@@ -43,7 +43,7 @@ def _with_names(text: str, alert: Alert) -> str:
     return _("{problem} Affected: {names}.").format(problem=text, names=listed)
 
 
-def _default_of(rule: Rule) -> BuiltinRule | None:
+def _builtin_rule_of(rule: Rule) -> BuiltinRule | None:
     """Return the built-in rule that provides the alert text for ``rule``, or None for a custom rule."""
     default = BUILTIN_RULES.get(rule.slug) if rule.builtin else None
     return (
@@ -55,7 +55,7 @@ def describe_problem(rule: Rule, subject: str, value: float | None, backlog: Bac
     """Describe the problem with ``subject`` in the active language and time zone."""
     if backlog is not None:
         return _("{subject}: {explanation}.").format(subject=subject, explanation=_describe_backlog(backlog))
-    default = _default_of(rule)
+    default = _builtin_rule_of(rule)
     if default is not None and default.at_limit_message and value is not None and value < 1:
         return _(default.at_limit_message).format(subject=subject)
     if default is not None and (value is not None or "{value}" not in default.message):

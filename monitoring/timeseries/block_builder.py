@@ -16,7 +16,7 @@ from monitoring.timeseries.metric import METRICS
 
 AGE_METRICS: Final = tuple(name for name, metric in METRICS.items() if metric.is_age)
 AGE_TOLERANCE: Final = 0.2
-"""The relative difference up to which an age counts as unchanged. Clusters report ages imprecisely."""
+"""An age within this fraction of its expected value counts as unchanged. Reported ages are imprecise."""
 
 
 def to_stored(values: Mapping[str, float], at: float, before: Mapping[str, float]) -> dict[str, float]:

@@ -39,7 +39,9 @@ class Buckets:
     def __init__(self, metric: str, start: int, width: int, count: int) -> None:
         self.start, self.width, self.count = start, width, count
         self._is_age = METRICS[metric].is_age
-        self._pick, initial_extreme = (max, -math.inf) if METRICS[metric].worst == "max" else (min, math.inf)
+        self._extreme_of, initial_extreme = (
+            (max, -math.inf) if METRICS[metric].worst == "max" else (min, math.inf)
+        )
         self._sums = array("d", [0.0]) * count
         self._weights = array("d", [0.0]) * count
         self._worst = array("d", [initial_extreme]) * count
@@ -69,7 +71,7 @@ class Buckets:
             slot_values = means[first:last]
             total = sum(slot_values)
             if total == total:  # The sum is not NaN, so all values are known.
-                self._add(bucket, total * step, len(slot_values) * step, self._pick(worst[first:last]))
+                self._add(bucket, total * step, len(slot_values) * step, self._extreme_of(worst[first:last]))
             else:
                 for value, extreme in zip(slot_values, worst[first:last], strict=True):
                     if not math.isnan(value):
@@ -103,7 +105,7 @@ class Buckets:
     def _add(self, bucket: int, total: float, weight: float, extreme: float) -> None:
         self._sums[bucket] += total
         self._weights[bucket] += weight
-        self._worst[bucket] = self._pick(self._worst[bucket], extreme)
+        self._worst[bucket] = self._extreme_of(self._worst[bucket], extreme)
 
     def as_flags(self) -> list[bool]:
         """Return for each time bucket whether its mean is at least 0.5. Intended for 0/1 metrics."""

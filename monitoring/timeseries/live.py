@@ -243,13 +243,13 @@ def _redelivery_metrics(values: Mapping[str, float]) -> Values:
 
 
 def redelivery_ratio(values: Mapping[str, float]) -> float:
-    """Return the fraction of deliveries that are redeliveries and again go unacknowledged.
+    """Return the fraction of deliveries that are redeliveries and are not acknowledged this time either.
 
     Acknowledged redeliveries, which are normal after a leader change, count as progress.
     """
     delivered = values["deliver_rate"]
-    unproductive = min(values["redeliver_rate"], delivered - values["ack_rate"])
-    return min(1.0, max(0.0, unproductive / delivered)) if delivered else 0.0
+    failed_redelivery_rate = min(values["redeliver_rate"], delivered - values["ack_rate"])
+    return min(1.0, max(0.0, failed_redelivery_rate / delivered)) if delivered else 0.0
 
 
 def node_summary_values(nodes: Sequence[Node]) -> Values:

@@ -23,7 +23,10 @@ HIDDEN_MODELS: Final = (
     "socialaccount.socialapp",
     "socialaccount.socialtoken",
 )
-"""Users sign in by username, second-factor keys must stay secret, and providers are configured in the settings.
+"""The allauth models that the admin does not show.
+
+Users sign in by username and not by email, second-factor keys must stay secret, and providers are configured in
+the settings.
 """
 
 AnyView = TypeVar("AnyView", bound=Callable[..., Any])

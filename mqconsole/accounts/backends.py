@@ -17,11 +17,10 @@ from mqconsole.accounts.roles import SCOPABLE_PERMISSIONS
 
 
 class RolesBackend(ModelBackend):
-    """Like ``ModelBackend``, but a role that is limited to some queues grants only permissions that can be
-    scoped.
+    """A ``ModelBackend`` in which a role that is limited to some queues grants only ``SCOPABLE_PERMISSIONS``.
 
-    Otherwise a user who manages users could remove their own limit, and one who edits alert rules would
-    affect all queues.
+    Otherwise a user who manages users could remove their own limit, and one who edits alert rules would affect
+    all queues.
     """
 
     def authenticate(

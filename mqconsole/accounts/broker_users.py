@@ -25,8 +25,11 @@ from mqconsole.accounts.roles import ADMIN, OBSERVER
 logger = logging.getLogger(__name__)
 
 ROLES_BY_TAG: Final = {"administrator": ADMIN, "monitoring": OBSERVER}
-"""Other tags have no role: RabbitMQ limits them to their own virtual hosts and connections, but every role shows
-all nodes and connections."""
+"""The console role for each broker user tag.
+
+Other tags get no role: RabbitMQ limits them to their own virtual hosts and connections, but every role shows all
+nodes and connections.
+"""
 CREDENTIALS_CHANGED: Final = "the broker user's password or loopback restriction has changed"
 _IS_UNAVAILABLE: Final = "is_broker_unavailable"
 
@@ -73,7 +76,7 @@ def _confirm(username: str, fingerprint: str, roles: list[Group]) -> User | None
             return None
         if not user.is_active:
             return None
-        # Otherwise, a sign-in with a new password would confirm the sessions of the old one.
+        # Otherwise, a sign-in with a new password would keep the sessions of the old password valid.
         if user.provider_grant.broker_fingerprint != fingerprint and user.provider_grant.confirmed:
             user.revoke_credentials(CREDENTIALS_CHANGED)
     now = timezone.now()

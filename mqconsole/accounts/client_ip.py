@@ -86,7 +86,7 @@ def network_of(address: str) -> str:
 
 
 def is_trusted_proxy(address: str) -> bool:
-    """Return whether ``address`` is in ``MQ_TRUSTED_PROXIES``, or is empty as that of a Unix socket."""
+    """Return whether ``address`` is in ``MQ_TRUSTED_PROXIES``, or is empty because the peer uses a Unix socket."""
     return _is_trusted(address, parse_networks(tuple(settings.MQ_TRUSTED_PROXIES)))
 
 

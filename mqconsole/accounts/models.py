@@ -67,7 +67,7 @@ class User(AbstractUser):
             stored = User.objects.select_for_update().get(pk=self.pk)
             reason = self._revocation_reason(stored, fields)
             if fields is None:
-                # An instance that was loaded before a revocation must not bring the old sessions back.
+                # Saving an instance that was loaded before a revocation must not make the old sessions valid again.
                 self.session_salt = stored.session_salt
             super().save(*args, **kwargs)
             if reason:
@@ -108,7 +108,7 @@ class User(AbstractUser):
 
     @property
     def is_confirmed(self) -> bool:
-        """False for a user whom the identity provider or the broker has rejected, or has not confirmed for long."""
+        """False if the identity provider or the broker has rejected the user, or the last check is too old."""
         if self.grant is None:
             return True
         if self.is_broker_user and not settings.MQ_BROKER_SIGN_IN:

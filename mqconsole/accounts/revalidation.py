@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 PROVIDER_ID: Final = "sso"
 LEASE: Final = timedelta(seconds=60)
-"""Time for which one check excludes others. Providers reject a refresh token that two checks use at once."""
+"""Time for which one check blocks other checks of the user. Providers reject concurrent uses of a refresh token."""
 EXPIRY_MARGIN_S: Final = 10
 """An access token counts as expired this much earlier, so that its expiry is not mistaken for a rejection."""
 _REJECTIONS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)

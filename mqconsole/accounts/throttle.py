@@ -24,7 +24,7 @@ from mqconsole.accounts.client_ip import client_network
 from mqconsole.accounts.models import FailedAttempt, KnownNetwork, User
 
 NETWORK_LIMIT_FACTOR: Final = 10
-"""One network may fail this many times ``MQ_LOGIN_FAILURES`` over all accounts: many users can share an address."""
+"""The limit for one network, as a multiple of ``MQ_LOGIN_FAILURES``. Many users can share an address."""
 MAX_AUDITED_FAILURES: Final = 1000
 """The max number of failures that are audited per ``MQ_LOGIN_PAUSE``. Audit events are never deleted."""
 TRUST_PERIOD: Final = timedelta(days=90)
@@ -69,7 +69,7 @@ def attempt(request: HttpRequest | None, username: str, check: Callable[[], Resu
 
 
 def _account_key(username: str, user: User | None) -> str:
-    # With the password hash in the key, a new password lifts the account's limits but not those of a network.
+    # The key includes the password hash, so a new password resets the account's limits. A network's limit remains.
     identity = f"name:{username}" if user is None else f"user:{user.pk}:{user.password}"
     return salted_hmac("mqconsole.accounts.throttle", identity, algorithm="sha256").hexdigest()
 

@@ -25,7 +25,7 @@ class PasswordLinkTokenGenerator(PasswordResetTokenGenerator):
 
 
 def delegable_permissions(editor: Any) -> QuerySet[Permission]:
-    """Return the permissions that ``editor`` may grant: those held without a limit to some queues."""
+    """Return the permissions that ``editor`` may grant: the ones that ``editor`` has for all queues."""
     if editor.is_superuser:
         return Permission.objects.all()
     unlimited_roles = Group.objects.filter(user=editor, limit=None)
@@ -37,7 +37,7 @@ def _other_permissions(editor: Any) -> QuerySet[Permission]:
 
 
 def grantable_roles(editor: Any) -> QuerySet[Group]:
-    """Return the roles that ``editor`` may assign and edit: those within the editor's own permissions."""
+    """Return the roles that ``editor`` may assign and edit. ``editor`` must have all of a role's permissions."""
     return Group.objects.exclude(permissions__in=_other_permissions(editor))
 
 

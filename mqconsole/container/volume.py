@@ -16,9 +16,9 @@ RABBITMQ_NODE_FILES: Final = frozenset({"cluster_nodes.config", "coordination", 
 
 
 def locate_home(environment: Mapping[str, str] = os.environ) -> Path:
-    """Return the data directory for an unchanged ``MQ_HOME``: next to the place of RabbitMQ's data.
+    """Return the data directory to use if ``MQ_HOME`` has its default value: one next to RabbitMQ's data directory.
 
-    A deployment that persists only that place would otherwise lose all data with its container.
+    A deployment that mounts a volume only there would otherwise lose all data with its container.
     """
     return next(_relocated_data_dirs(environment), VOLUME) / DEFAULT_HOME.name
 

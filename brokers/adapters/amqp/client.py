@@ -51,7 +51,7 @@ PARTIAL_MESSAGE_TIMEOUT_S: Final = 60.0
 MAX_BUFFERED_BYTES: Final = 256 << 20
 """The maximum total size of received messages that the caller has not read yet."""
 MAX_STREAM_EXCESS_MESSAGES: Final = 50_000
-"""The number of messages beyond its prefetch count that a stream consumer accepts. RabbitMQ sends whole chunks."""
+"""Max messages that a stream may deliver beyond the prefetch count, because RabbitMQ sends whole chunks."""
 MOVE_BATCH_MESSAGES: Final = 500
 """Messages in flight during a move between queues. This many may be duplicated if the connection fails."""
 MOVE_BATCH_BYTES: Final = 32 << 20
@@ -67,7 +67,7 @@ CAPABILITIES: Final = (
     "publisher_confirms",
 )
 SENDER_ROUTING_HEADERS: Final = frozenset({"CC", "BCC"})
-"""Headers that would route a republished message to additional queues again."""
+"""Headers with extra routing keys. If a republished message kept them, other queues would get it again."""
 
 PublishOutcome = Literal["confirmed", "refused", "unroutable"]
 M = TypeVar("M", bound=methods.Method)

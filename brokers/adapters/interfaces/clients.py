@@ -75,9 +75,9 @@ class Clients(ABC):
         """Close a connection with 320 CONNECTION_FORCED and ``reason``. Raises ``NotFound``."""
 
     def queue_events(self, since: float) -> Sequence[ClientAction]:
-        """Return what clients did to queues, such as deleting them, since a Unix time.
+        """Return the actions of clients on queues, such as deletions, after the Unix time ``since``.
 
-        Empty if the cluster does not track it.
+        The result is empty if the cluster does not record them.
         """
         return ()
 

@@ -139,7 +139,7 @@ class DeadLetters(ABC):
     """
 
     can_read_beyond_summary: ClassVar[bool] = True
-    """True if messages beyond those that the summary by cause (``groups``) examined can be browsed too."""
+    """True if all messages can be browsed, and not only those that ``groups`` has examined."""
     preserves_order: ClassVar[bool] = True
     """True if dead letters keep their order when a redrive or discard is interrupted in the middle of a batch."""
 

@@ -20,7 +20,7 @@ class HistoryLimits:
 
 @dataclass(frozen=True, slots=True)
 class HistorySources:
-    """A queue's bindings, split by whether the stream that records the queue's messages can have them too.
+    """A queue's bindings: those that can be copied to its history stream (``included``), and the others.
 
     Messages that arrive through an ``excluded`` binding are missing from the queue's message history.
     """
@@ -49,7 +49,7 @@ class Histories(ABC):
 
     @abstractmethod
     def sources(self, queue: QueueKey) -> HistorySources:
-        """Return a queue's bindings, split by whether a stream that records its messages could have them too."""
+        """Return a queue's bindings, split by whether they can be copied to its history stream."""
 
     @abstractmethod
     def enable(self, queue: QueueKey, limits: HistoryLimits) -> None:

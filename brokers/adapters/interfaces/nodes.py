@@ -20,7 +20,7 @@ from brokers.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUs
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """The operating system's view of a node on the console's machine, even an unresponsive one."""
+    """The process of a node on the console's machine, as the operating system reports it."""
 
     node: str
     pid: int
@@ -43,7 +43,7 @@ class Nodes(ABC):
     """True if draining a node always closes its client connections and stops its quorum queue replicas."""
 
     def has_peer_list(self) -> bool:
-        """Return whether machines can join by themselves, through ``MQ_PEERS``."""
+        """Return whether new machines can join automatically, through ``MQ_PEERS``."""
         return False
 
     @abstractmethod

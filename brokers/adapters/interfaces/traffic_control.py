@@ -26,7 +26,7 @@ class MessageGroup:
 
 @dataclass(frozen=True, slots=True)
 class MessageGroups:
-    """The most notable message groups of a queue."""
+    """The blocked and the largest message groups of a queue."""
 
     header: str | None = None
     """The header that names a message's group, or None if the queue has no groups."""

@@ -28,10 +28,7 @@ from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import join_texts
 
 MIN_SAFE_DELIVERY_LIMIT: Final = 1_000_000
-"""The lowest delivery limit at which browsing is allowed.
-
-A consumer that requeues in a loop exceeds less in minutes.
-"""
+"""The lowest delivery limit that allows browsing. A requeue loop can exceed a lower limit within minutes."""
 ADVISED_DELIVERY_LIMIT: Final = 1_000_000_000
 """The delivery limit that the console suggests to make a quorum queue safe to browse.
 

@@ -101,7 +101,7 @@ This limits the load on RabbitMQ, which would return the same cached response fo
 QUEUE_LISTING_TIMEOUT_S: Final = 40.0
 """The timeout for listing all queues. A busy node took 17 seconds to list 10,000 queues."""
 MAX_STREAM_RESTARTS: Final = 3
-"""Attempts to move a stream's leader by restarting it. While messages arrive, success is a matter of chance."""
+"""Max restarts of a stream to move its leader. While messages arrive, RabbitMQ may elect another replica."""
 DEFAULT_PORTS: Final = {"amqp": 5672, "amqp/ssl": 5671, "stream": 5552, "stream/ssl": 5551}
 _INITIAL_RETRY_DELAY_S: Final = 1.0
 _MAX_RETRY_DELAY_S: Final = 30.0
@@ -466,7 +466,7 @@ class RabbitMQCluster(Cluster):
             uncounted = self._protocols.uncounted_clients(connections, str(overview.get("rabbitmq_version")))
         change = tracker.diff(overview, nodes, queues, connections, uncounted)
         shovels = any("rabbitmq_shovel_management" in applications(row) for row in nodes)
-        # Without statistics the plugins are unknown, and a move checks for itself.
+        # Without statistics the plugins are unknown. A move checks again when it is planned.
         self._update_capabilities(overview, shovels=shovels or bool(overview.get("disable_stats")))
         return change
 

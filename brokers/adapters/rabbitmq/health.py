@@ -28,7 +28,7 @@ from brokers.utils.translatable import gettext as _
 CHECK_TIMEOUT_S: Final = 6.0
 """The time for all checks together. Alert evaluation waits only slightly longer for a cluster."""
 NODE_TIMEOUT_S: Final = 2.0
-"""The time that a single node has to answer. A node that does not answer is no evidence of a partition."""
+"""The timeout for the response of one node. A missing response is not treated as a network partition."""
 
 Findings = dict[str, Any]
 """The result of one health check: ``Health`` field values, and under ``incomplete`` why data is missing."""
@@ -153,7 +153,7 @@ class HealthChecks:
         return any(plugin in names or not names for names in running)
 
     def _without_permissions(self, vhosts: set[str]) -> set[str]:
-        """Return those of ``vhosts`` in which the console's user is known to have no permissions."""
+        """Return the ``vhosts`` in which the console's user is known to have no permissions."""
         permissions = self._get_optional("users", self._api.get("whoami")["name"], "permissions")
         if permissions is None:  # The user is defined in another backend, such as LDAP.
             return set()
@@ -178,7 +178,7 @@ class HealthChecks:
     def _check_vhosts(self) -> Findings:
         stopped = []
         for row in self._api.get("vhosts", disable_stats="true"):
-            # The state "nodedown" is left to the alert about the node.
+            # The state "nodedown" is ignored here, because the node has its own alert.
             nodes = [node for node, state in (row.get("cluster_state") or {}).items() if state == "stopped"]
             if nodes:
                 stopped.append(StoppedVhost(row["name"], tuple(sorted(nodes))))

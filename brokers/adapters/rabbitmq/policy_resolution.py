@@ -83,7 +83,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
 def _matches(pattern: str, name: str) -> bool | None:
     if not pattern:
         return True
-    if not _is_understood(pattern):
+    if not _is_pcre_compatible(pattern):
         return None
     # PCRE may compare bytes instead of characters, which matters for names that are not ASCII.
     readings = {(pattern, name), (pattern.encode().decode("latin-1"), name.encode().decode("latin-1"))}
@@ -95,8 +95,11 @@ def _matches(pattern: str, name: str) -> bool | None:
 
 
 @lru_cache(maxsize=1024)
-def _is_understood(pattern: str) -> bool:
-    """Return whether Python reads ``pattern`` as PCRE does. Cached, because previews match it to every queue."""
+def _is_pcre_compatible(pattern: str) -> bool:
+    """Return whether ``pattern`` has the same meaning in Python and in PCRE.
+
+    The result is cached, because a preview matches the pattern against every queue.
+    """
     if _AMBIGUOUS_SYNTAX.search(pattern):
         return False
     try:

@@ -196,10 +196,10 @@ class Stream:
             if self.is_abandoned:
                 yield Gap(at, end, "abandoned")
                 return
-            # A crash also loses the deliveries before the culprit, so that window is read one message at a time.
+            # A crash also loses earlier deliveries, so this range is read again one message at a time.
             is_suspect = at < suspect_end
             stop = min(end, suspect_end) if is_suspect else end
-            client = self._client  # outside of the try block: a broker that is down is not a bad message
+            client = self._client  # outside the try block, so that an outage is not blamed on a message
             try:
                 for item in self._consume(client, at, stop, 1 if is_suspect else min(PREFETCH, end - at)):
                     at, crashes = offset_after(item), 0
@@ -213,12 +213,12 @@ class Stream:
                 if not is_suspect:
                     suspect_end = at + PREFETCH
             if crashes >= CRASHES_TO_CONFIRM:
-                culprit = self._next_deliverable(at, end)
-                yield from self._gaps(at, culprit)
-                if culprit < end:
+                bad_offset = self._next_deliverable(at, end)
+                yield from self._gaps(at, bad_offset)
+                if bad_offset < end:
                     self.unconvertible += 1
-                    yield Gap(culprit, culprit + 1, "unconvertible")
-                at, suspect_end, crashes = culprit + 1, 0, 0
+                    yield Gap(bad_offset, bad_offset + 1, "unconvertible")
+                at, suspect_end, crashes = bad_offset + 1, 0, 0
 
     def _consume(
         self, client: AmqpClient, at: int, end: int, prefetch: int

@@ -106,7 +106,8 @@ class RabbitMQTail(Tail):
             key = repr((binding.routing_key, sorted(binding.arguments.items())))
             if binding.destination == self._queue:
                 current[key] = binding
-            elif not binding.destination.startswith(QUEUE_PREFIX):  # A copy would outlive the original.
+            # Skip the bindings of other tails: a copy would remain after the original binding is deleted.
+            elif not binding.destination.startswith(QUEUE_PREFIX):
                 available[key] = binding
         wanted = set(sorted(available)[:MAX_BINDINGS])
         for key in current.keys() - wanted:

@@ -70,10 +70,11 @@ def latest_covered(gaps: Iterable[Gap], moment: float) -> float:
 def retention_start(gaps: Sequence[Gap], moment: float, retention_s: float) -> float:
     """Return the earliest time to retain at ``moment``.
 
-    Outages do not count toward ``retention_s``, because a clock that jumps forward looks like one.
+    Outages do not count toward ``retention_s``. A clock that jumps forward looks like an outage, and must not
+    cause data to be deleted.
     """
     start = moment - retention_s
-    # Merged gaps include archived time, and could grow so that nothing is ever pruned.
+    # Merged gaps also include archived time. Without a limit, they could prevent all pruning.
     if len(gaps) < MAX_CLOSED_GAPS:
         for gap in sorted(gaps, key=lambda gap: gap.start, reverse=True):
             if gap.reason == "outage" and gap.end is not None and gap.end > start:
@@ -118,7 +119,7 @@ def _most_severe(reasons: Iterable[Reason]) -> Reason:
 
 
 def _limit(closed: list[Gap]) -> list[Gap]:
-    """Merge the closest gaps until few enough remain. Merging never covers a time that was not covered."""
+    """Merge the closest gaps until their number is within the limit. Merging only makes gaps larger."""
     closed.sort(key=lambda gap: gap.start)
     while len(closed) > MAX_CLOSED_GAPS:
         distances = [second.start - (first.end or 0.0) for first, second in pairwise(closed)]

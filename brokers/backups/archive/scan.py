@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class _Extent:
-    """Stored bytes that the recovery points from ``moment`` onward may need."""
+    """A byte range of a stored file, which a recovery to ``moment`` or later may need."""
 
     path: str
     offset: int
@@ -73,7 +73,7 @@ class _Damage:
         return not has_definitions or bool(self.affected_groups(tracks))
 
 
-def _unless_damaged(read: Callable[[], T]) -> T | None:
+def _read_or_none(read: Callable[[], T]) -> T | None:
     """Return the result of ``read``, or None if a file is missing, corrupt or unreadable."""
     try:
         return read()
@@ -95,7 +95,7 @@ class Scan:
         self._base_files: dict[File, list[File]] = {}
         self._known: set[tuple[int, str]] = set()
         """The damaged files, with their segments, that have been handled."""
-        self._found: dict[int, _Damage] = {}
+        self._new_damage: dict[int, _Damage] = {}
         self._listing, self._verification = self._compare_sizes(), self._verify_checksums()
         self._next_listing_at = self._next_read_at = 0.0
 
@@ -108,9 +108,9 @@ class Scan:
         self._next_read_at = max(self._next_read_at, now - MAX_BURST_S)
         while self._next_read_at <= time.monotonic() < now + TIME_SLICE_S:
             self._next_read_at += max(next(self._verification), MIN_READ_COST_BYTES) / VERIFIED_BYTES_PER_S
-        if self._found:
+        if self._new_damage:
             self._manifest.check_head()  # all files are missing from a store that is not mounted
-            self._heal()
+            self._record_damage()
 
     def _segments(self) -> Iterator[int]:
         """Yield the retained segments, newest first. Retention may advance between two of them."""
@@ -186,17 +186,17 @@ class Scan:
         return extents + [_Extent(file.path, 0, file.size, file.sha256, moment) for file, moment in files]
 
     def _is_linked(self, segment: ArchiveSegment) -> bool:
-        """Return whether the next segment continues this one, which is not so if it is an older version."""
+        """Return whether the next segment continues this one. That is false if this file is an outdated version."""
         if segment.number == self._manifest.head.segment:
             return segment.head.chain == self._manifest.head.chain
         following = self._read_segment(segment.number + 1)
         return following is None or following.chain == segment.head.chain
 
     def _load_segment(self, number: int) -> tuple[ArchiveSegment, Tracks] | None:
-        return _unless_damaged(lambda: load_segment(self._store, self._keys, self._name, number))
+        return _read_or_none(lambda: load_segment(self._store, self._keys, self._name, number))
 
     def _read_segment(self, number: int) -> ArchiveSegment | None:
-        return _unless_damaged(lambda: read_segment(self._store, self._keys, self._name, number))
+        return _read_or_none(lambda: read_segment(self._store, self._keys, self._name, number))
 
     def _last_moment_before(self, number: int) -> float:
         head = self._manifest.head
@@ -209,7 +209,7 @@ class Scan:
         if base is None or base.listing is None:
             return []
         if base.listing not in self._base_files:
-            reader = _unless_damaged(
+            reader = _read_or_none(
                 lambda: BaseSnapshotReader(
                     self._store, self._keys, self._name, base, encrypted=segment.encrypted
                 )
@@ -220,12 +220,12 @@ class Scan:
         return [base.listing, *self._base_files[base.listing]]
 
     def _is_intact(self, number: int, extent: _Extent) -> bool:
-        """Return whether the extent has no damage that is new."""
+        """Return whether ``extent`` is undamaged, or its damage has already been reported."""
         if (number, extent.path) in self._known:
             return True
         # A file that is read as a whole must not be longer either.
         end = extent.offset + extent.size + (0 if extent.path.startswith("chunks/") else 1)
-        data = _unless_damaged(lambda: self._store.read_slice(self._name, extent.path, extent.offset, end))
+        data = _read_or_none(lambda: self._store.read_slice(self._name, extent.path, extent.offset, end))
         return data is not None and hashlib.sha256(data).hexdigest() == extent.sha256
 
     def _verify(self, number: int, extent: _Extent) -> None:
@@ -239,20 +239,20 @@ class Scan:
             return
         self._known.add((number, path))
         self._sizes.pop(number + 1, None)
-        damage = self._found.setdefault(number, _Damage(moment))
+        damage = self._new_damage.setdefault(number, _Damage(moment))
         damage.start = min(damage.start, round(moment - 0.001, 3))
         damage.paths.add(path)
         if not path.startswith(("bases/", "definitions/")):
             damage.log_segment = number
 
-    def _heal(self) -> None:
-        """Follow the damage through the later segments until none of them depends on it."""
-        found, self._found = self._found, {}
-        paths = sorted(path for damage in found.values() for path in damage.paths)
+    def _record_damage(self) -> None:
+        """Record a gap from each damaged file to the first later segment that does not depend on it."""
+        damage_by_segment, self._new_damage = self._new_damage, {}
+        paths = sorted(path for damage in damage_by_segment.values() for path in damage.paths)
         logger.error("archive %s has %d missing or corrupt files: %s", self._name, len(paths), paths[:10])
         gaps: list[Gap] = []
         current: _Damage | None = None
-        for number in range(min(found), self._manifest.head.segment + 1):
+        for number in range(min(damage_by_segment), self._manifest.head.segment + 1):
             if current is not None and (loaded := self._load_segment(number)):
                 segment, carry = loaded
                 if (
@@ -262,7 +262,7 @@ class Scan:
                 ):
                     gaps.append(Gap(current.start, segment.rounds[0].moment, "damage"))
                     current = None
-            if (damage := found.get(number)) is not None:
+            if (damage := damage_by_segment.get(number)) is not None:
                 current = current or damage
                 current.start = min(current.start, damage.start)
                 current.paths |= damage.paths

@@ -456,7 +456,10 @@ class Archiver:
 
 
 def _next_moment(manifest: ManifestWriter) -> float:
-    """Return the time of the next round. Times must ascend, so those that the clock repeats become a gap."""
+    """Return the time of the next round.
+
+    Round times must increase. If the clock was set back, the repeated time range is recorded as a gap.
+    """
     now, head = math.floor(time.time() * 1000) / 1000, manifest.head
     is_recorded = any(gap.reason == "clock" and gap.overlaps(now, now) for gap in head.gaps)
     if head.moment - now > MAX_STALENESS_S and not is_recorded:

@@ -249,7 +249,10 @@ def owner_of_backup(row: models.Cluster, name: str) -> Resource:
 
 
 def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]:
-    """Read a new backup from the store, and yield what it lacks. ``put_file`` has compared the checksums."""
+    """Read a new backup from the store, and yield an error for each part that is missing.
+
+    Checksums are not compared here, because ``put_file`` has done that.
+    """
     store = Store()
     for backup in models.Backup.objects.filter(name=result["name"]):
         check_backup(store, backup)
@@ -546,7 +549,7 @@ def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, id
 
 
 def gap_risks(point: RecoveryPoint, queues: Selection) -> tuple[Risk, ...]:
-    """Return a risk for each gap that keeps the archive from having ``queues`` at the requested time."""
+    """Return a risk for each gap in the archive that affects ``queues`` at the requested time."""
     return tuple(Risk("loss", _describe_gap(gap)) for gap in point.gaps_of(queues))
 
 

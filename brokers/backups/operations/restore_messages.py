@@ -54,7 +54,7 @@ def restore_transfers(
         if behavior.priorities not in (source.priorities, Priorities()):
             budget -= sum(part.raw for part in saved.parts)
             priorities = priorities_of(archive, target) if budget >= 0 else None
-        # The size of a part of the messages is unknown, and the size of all is its upper bound.
+        # The size of a subset of the messages is unknown, so the total size is used as an upper bound.
         messages = saved.count_in_range(*target.position_range)
         yield Transfer(queue, behavior, messages, saved.bytes, source, priorities, converted=saved.converted)
     if policies:

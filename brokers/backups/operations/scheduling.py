@@ -104,7 +104,7 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
     ) -> Iterator[str]:
         stored = BackupSchedule.objects.filter(cluster__slug=params.cluster).first()
         # "due" is left out: the scheduler advances it as soon as it has started a backup.
-        return _unsaved(stored, params.model_dump(include={"enabled", *SCHEDULE_LIMITS}))
+        return _unsaved_value_problems(stored, params.model_dump(include={"enabled", *SCHEDULE_LIMITS}))
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("Saved the backup schedule.") if result["enabled"] else _("Disabled scheduled backups.")
@@ -117,7 +117,9 @@ def _check_limits(values: object, limits: Mapping[str, tuple[object, int, int]])
             raise PreconditionFailed(_("%(label)s must be between %(minimum)s and %(maximum)s.") % bounds)
 
 
-def _unsaved(stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]) -> Iterator[str]:
+def _unsaved_value_problems(
+    stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]
+) -> Iterator[str]:
     """Yield a sentence for each ``expected`` value, other than None, that the ``stored`` row does not have."""
     for name, value in expected.items():
         if value is not None and (actual := getattr(stored, name, None)) != value:
@@ -272,7 +274,7 @@ class SetArchive(OperationType[ArchiveParameters]):
     ) -> Iterator[str]:
         stored = Archive.objects.filter(cluster__slug=params.cluster, enabled=True).first()
         if params.enabled:
-            yield from _unsaved(
+            yield from _unsaved_value_problems(
                 stored, {"name": result["name"], **params.model_dump(include=set(ARCHIVE_LIMITS))}
             )
         elif stored is not None:

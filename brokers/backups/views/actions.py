@@ -259,7 +259,7 @@ class RecoverView(OperationView):
 
 
 def _recovery_timestamp(archived: ArchiveReader, at: datetime, latest: datetime) -> float:
-    """Convert a whole second to a timestamp. The latest second stands for the exact end of the archive."""
+    """Convert the selected second to a timestamp. The last second of the archive means its exact end."""
     return archived.head.moment if at == latest else at.timestamp()
 
 

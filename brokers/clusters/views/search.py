@@ -44,7 +44,7 @@ MAX_HITS_PER_GROUP: Final = 6
 """Max results of each type (queues, nodes, ...). The full list of each type is on its own page."""
 MAX_QUERY_LENGTH: Final = 200
 MIN_ACTION_TERM_LENGTH: Final = 4
-"""Shorter terms are part of too many words to name an action, unless they are its whole title."""
+"""A shorter search term matches an action only if it equals the title, because it occurs in too many words."""
 MAX_EVENTS_SCANNED: Final = 200
 """The number of recent events that are searched for deleted queues."""
 
@@ -238,7 +238,10 @@ class SearchView(ClusterView):
 def _named_actions(
     candidates: Iterable[actions.Action], terms: list[str]
 ) -> Iterator[tuple[actions.Action, list[str]]]:
-    """Yield each action that some terms name, with the other terms, which name its object ("purge orders")."""
+    """Yield each action that matches some search terms, together with the remaining terms.
+
+    The remaining terms name the object: in "purge orders", the action is "purge" and the object is "orders".
+    """
     for action in candidates:
         action_terms = [term for term in terms if _matches([term], action.texts)]
         title = str(action.title).casefold()

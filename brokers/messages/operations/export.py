@@ -233,7 +233,7 @@ def record_download(operation: models.Operation) -> None:
     )
 
 
-def export_definitions(cluster: models.Cluster, who: Any, *, hashes: bool) -> Definitions:
+def export_definitions(cluster: models.Cluster, user: Any, *, hashes: bool) -> Definitions:
     """Export the current definitions and record the export. Raises ``ClusterError``.
 
     Without ``hashes``, password hashes are empty, which RabbitMQ reads as "no password". New passwords must
@@ -260,7 +260,7 @@ def export_definitions(cluster: models.Cluster, who: Any, *, hashes: bool) -> De
         step=description,
         started=now,
         finished=now,
-        created_by=who,
+        created_by=user,
     )
     return definitions
 

@@ -59,7 +59,7 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
         missing = _("This upload has expired or belongs to another queue. Upload the file again.")
         refuse_if("" if uploads.has_upload(params.upload) else missing)
         upload, target = _open(params)
-        # Permissions were checked for the queue, so another queue's upload must stay out of reach.
+        # Permissions were checked only for this queue, so an upload for another queue is rejected.
         if (upload.manifest.cluster_name, target.saved.key) != (row.slug, target.key):
             raise PreconditionFailed(missing)
         queue, publisher = cluster.queue(params.vhost, params.name), cluster.client_publisher()

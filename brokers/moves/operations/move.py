@@ -80,7 +80,7 @@ AnyMove = TypeVar("AnyMove", bound=MoveParameters)
 
 
 class Move(MessageTransfer[AnyMove]):
-    """The parts that moving a queue and moving a virtual host have in common."""
+    """Base class of the operations that move a queue or a virtual host."""
 
     unit = ""
     runs_on_cluster = True
@@ -104,7 +104,7 @@ def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.
 
 
 def _plan_values(row: models.Cluster, link: ShovelLink, messages: int) -> dict[str, Any]:
-    """Return the values of the sentences that both plans have."""
+    """Return the placeholder values for the plan sentences that queue moves and virtual host moves share."""
     return {
         "cluster": link.target_name,
         "messages": plurals.messages(messages),
@@ -448,15 +448,15 @@ def _missing_definitions(link: ShovelLink, params: MoveParameters) -> list[str]:
     wanted = content.adapt_definitions(
         vhost_definitions(link.source, link.source_vhost, link.target, params.type)
     )
-    missing = set(_lasting_items(wanted)).difference(_lasting_items(content.definitions()[1]))
+    missing = set(_durable_items(wanted)).difference(_durable_items(content.definitions()[1]))
     return [
         f"{name} ({section})"
         for section, name in sorted((item.section, short_name(item)) for item in missing)
     ]
 
 
-def _lasting_items(definitions: Definitions) -> list[Item]:
-    """Return all items but the queues and exchanges that are auto-delete or not durable, and their bindings."""
+def _durable_items(definitions: Definitions) -> list[Item]:
+    """Return the items except auto-delete and non-durable queues and exchanges, and their bindings."""
     declared = items_of(definitions, "queues", "exchanges")
     transient = {item for item in declared if item["auto_delete"] or not item["durable"]}
     return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]

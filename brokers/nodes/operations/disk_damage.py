@@ -97,7 +97,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
     settle_timeout_s = ELECTION_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SalvageParameters) -> Iterator[Access]:
-        if params.delayed:  # A role for some queues does not cover an exchange that has the same name.
+        if params.delayed:  # A permission for a queue does not apply to an exchange that has the same name.
             yield WRITES_CLUSTER
 
     def plan(

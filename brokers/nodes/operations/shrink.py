@@ -46,7 +46,7 @@ def select_leaving(snapshot: ClusterUpdate, keep: Collection[str], own_machine: 
             f"The replicas of queues without a majority cannot be moved: {format_queue_names(stuck)}. "
             "Start their nodes first."
         )
-    # Stopped machines go first, because each running one that leaves weakens the majority.
+    # Remove stopped machines first, because removing a running one could cost the cluster its majority.
     running_machines = {node.machine for node in leaving if node.running}
     return sorted(leaving, key=lambda node: (node.machine in running_machines, node.machine, node.id))
 

@@ -63,7 +63,11 @@ class NodeLogPage(PollingPage):
 
 
 class RecentLogView(ClusterView):
-    """The last exit and the end of the log. The node page polls it, because viewers share its live parts."""
+    """A node's last exit and its newest log entries.
+
+    The node page polls this view. Its live updates cannot include the log, because users without the permission
+    to read it receive them too.
+    """
 
     permission_required = OPERATE
     required_capability = "read_node_logs"

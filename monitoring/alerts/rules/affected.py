@@ -37,7 +37,7 @@ def track(alert: Alert, rule: Rule, failing: Collection[str], now: float) -> tup
         if after is None:
             continue
         if after.is_firing and not (before and before.is_firing):
-            if is_muted:  # It is reported when the silence or the cause has ended.
+            if is_muted:  # The object is reported after the silence or the root cause alert has ended.
                 after = AlertLifecycle("pending", after.started)
             else:
                 has_new_failure = True

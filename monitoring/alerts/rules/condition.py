@@ -21,7 +21,7 @@ MIN_TREND_POINTS: Final = 3
 MIN_WINDOW_COVERAGE: Final = 0.5
 """The fraction of a rule's time window that the samples must span to fit a trend line."""
 PAUSE_METRICS: Final = ("paused", "breaker_open")
-"""Flags of a queue that withholds its messages on purpose."""
+"""Metrics that are 1 while a queue's deliveries are stopped intentionally."""
 
 _KNOWN_WITHOUT_LEADER: Final = (
     "has_leader",
@@ -98,7 +98,7 @@ def is_second_condition_met(rule: Rule, values: Mapping[str, float]) -> bool:
 
 
 def is_suspended_by_pause(rule: Rule) -> bool:
-    """Return True if pausing a queue would meet the condition of ``rule`` without indicating a problem.
+    """Return True if ``rule`` does not apply to a paused queue, because a pause alone meets its condition.
 
     Rules on the absolute length, the length limit and expiry are not suspended: a pause can cause message loss.
     """

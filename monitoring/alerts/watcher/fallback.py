@@ -23,8 +23,8 @@ POLL_INTERVAL_S: Final = 0.25
 TAKEOVER_PERIODS: Final = 1.25
 """The number of check periods without a Celery evaluation after which the watcher takes over.
 
-More than one, so that a queued evaluation is not duplicated. Well below two, so that a fault that coincides
-with Celery's failure is still reported within two periods.
+It is above 1, so that an evaluation that waits in the queue does not run twice. It is well below 2, so that a
+fault that occurs together with Celery's failure is still reported within two periods.
 """
 RUNNING_NODES_METRIC: Final = "nodes_running"
 HEARTBEAT_INTERVAL: Final = timedelta(seconds=2)

@@ -106,7 +106,7 @@ class OutageTracker:
         ):
             self._start_outage(node.name, previous.at)
             self._ongoing[node.name].until = at - (node.uptime or 0.0)
-            # The announcement may have come and gone between two polls, so its absence proves nothing.
+            # A shutdown announcement between two polls is missed, so the shutdown may still have been clean.
             self._ongoing[node.name].announced_shutdown = previous.announced_shutdown or None
         outage = self._ongoing.pop(node.name, None)
         if outage is not None:

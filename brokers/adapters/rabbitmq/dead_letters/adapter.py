@@ -174,7 +174,7 @@ class RabbitMQDeadLetters(DeadLetters):
         try:
             if removed is None:
                 scan.reader.confirm_empty()
-            # Later arrivals move up as messages are removed. Only an earlier dead-letter time rules them out.
+            # Removals change the indexes of later arrivals, so only the dead-letter time can exclude them.
             return sum(
                 0 < message.dead_lettered_at < end.dead_lettered_at
                 or message.queue_index + (removed or 0) <= end.queue_index
