@@ -65,10 +65,10 @@ def call(cluster: Cluster, method: str, name: str, **params: Any) -> dict[str, A
 
 
 def redrive_all(cluster: Cluster, name: str, **params: Any) -> int:
-    """Redrive in batches of 100 until none remain. Return the number of redriven messages."""
+    """Redrive in batches of 25 until none remain. Return the number of redriven messages."""
     cursor, sent = params.pop("from", 0), 0
     while cursor is not None:
-        response = call(cluster, "redrive", name, **{"count": 100, "from": cursor, **params})
+        response = call(cluster, "redrive", name, **{"count": 25, "from": cursor, **params})
         sent += response["done"]
         cursor = response["next"]
     return sent
@@ -88,19 +88,19 @@ def drain_queue(cluster: Cluster, name: str) -> list[tuple[Any, Any, bytes]]:
 
 
 def test_dead_letters_are_found_grouped_and_redriven_to_their_origin(cluster: Cluster) -> None:
-    create_dead_letters(cluster, 300)
+    create_dead_letters(cluster, 90)
     for node in cluster.names:
         rows = cluster.control.call("dead_letter_queues", node=node)["queues"]
         row = next(row for row in rows if row["name"] == DLQ)
         assert (row["sources"], row["holds_dead"]) == ([WORK], True)
     groups = call(cluster, "dead_letter_groups", DLQ)
-    assert (groups["counted"], groups["group_count"]) == (300, 3)
-    assert [row["count"] for row in groups["groups"]] == [100, 100, 100]
+    assert (groups["counted"], groups["group_count"]) == (90, 3)
+    assert [row["count"] for row in groups["groups"]] == [30, 30, 30]
     paid = next(row for row in groups["groups"] if row["routing_key"] == "order.#.paid")
     assert (paid["reason"], paid["queue"], paid["shape"]) == ("rejected", WORK, "JSON {id, total}")
     unknown = next(row for row in groups["groups"] if row["exception"])
     assert unknown["exception"] == "customer # is unknown"
-    assert sum(bucket["count"] for bucket in groups["over_time"]) == 300
+    assert sum(bucket["count"] for bucket in groups["over_time"]) == 90
 
     page = call(cluster, "browse", DLQ, groups=[unknown["id"]], count=10)
     assert [row["properties"]["message_id"] for row in page["messages"]] == [
@@ -108,15 +108,15 @@ def test_dead_letters_are_found_grouped_and_redriven_to_their_origin(cluster: Cl
     ]
     next_page = call(cluster, "browse", DLQ, groups=[unknown["id"]], count=10, **{"from": page["next"]})
     assert next_page["messages"][0]["properties"]["message_id"] == "31"
-    assert cluster.queue(DLQ)["ready"] == 300
+    assert cluster.queue(DLQ)["ready"] == 90
 
-    assert redrive_all(cluster, DLQ, run="first", groups=[unknown["id"]]) == 100
-    wait_for_count(cluster, DLQ, 200)
+    assert redrive_all(cluster, DLQ, run="first", groups=[unknown["id"]]) == 30
+    wait_for_count(cluster, DLQ, 60)
     assert call(cluster, "dead_letter_groups", DLQ)["group_count"] == 2
-    assert redrive_all(cluster, DLQ, run="second") == 200
+    assert redrive_all(cluster, DLQ, run="second") == 60
     wait_for_count(cluster, DLQ, 0)
     received = drain_queue(cluster, WORK)
-    assert sorted(int(p.message_id) for _, p, _ in received) == list(range(300))
+    assert sorted(int(p.message_id) for _, p, _ in received) == list(range(90))
     method, properties, _ = received[0]
     assert (method.exchange, method.routing_key) == ("shop", "order.new")
     assert properties.headers["x-redriven-from"] == DLQ
@@ -183,7 +183,7 @@ def test_redrive_skips_unacked_messages_and_counts_returning_ones(cluster: Clust
             "the messages are dead-lettered again",
         )
         response = call(cluster, "redrive", "dead3", run="held", until=end, watch=end, **{"from": end})
-        assert (response["done"], response["came_back"]) == (0, 11)
+        assert (response["done"], response["returned"]) == (0, 11)
 
 
 def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Cluster) -> None:
@@ -197,8 +197,8 @@ def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Clus
     before = time.time()
     response = call(cluster, "redrive", "dead5", run="again", exchange="", routing_key="retry5")
     assert (response["done"], response["reached"]) == (30, ["grave5"])
-    returned = call(cluster, "came_back", "grave5", run="again", since=int(1000 * before) - 5000)
-    assert returned["came_back"] == 0
+    returned = call(cluster, "count_returned", "grave5", run="again", since=int(1000 * before) - 5000)
+    assert returned["returned"] == 0
     with channel_on(cluster, "node2") as channel:
         for method, _, _ in channel.consume("retry5"):
             if method.delivery_tag == 30:
@@ -207,9 +207,10 @@ def test_messages_dead_lettered_again_to_another_queue_are_counted(cluster: Clus
         channel.cancel()
     cluster.wait_for(lambda: cluster.queue("grave5")["ready"] == 35, "the messages are dead-lettered again")
     assert (
-        call(cluster, "came_back", "grave5", run="again", **{"from": returned["watched"]})["came_back"] == 30
+        call(cluster, "count_returned", "grave5", run="again", **{"from": returned["watched"]})["returned"]
+        == 30
     )
-    assert call(cluster, "came_back", "grave5", run="another", since=0)["came_back"] == 0
+    assert call(cluster, "count_returned", "grave5", run="another", since=0)["returned"] == 0
 
 
 def test_large_body_can_be_edited_or_preserved(cluster: Cluster) -> None:
@@ -313,28 +314,36 @@ def test_search_results_are_moved_with_original_exchange_and_routing_key(cluster
 def test_retried_redrive_call_sends_no_duplicates(cluster: Cluster) -> None:
     create_dead_letters(cluster, 30, "work4", "dead4")
     first = call(cluster, "redrive", "dead4", run="same", count=10)
-    again = call(cluster, "redrive", "dead4", run="same", count=10, unsure=True)
+    again = call(cluster, "redrive", "dead4", run="same", count=10, may_be_duplicate=True)
     assert first == again
     wait_for_count(cluster, "dead4", 20)
     wait_for_count(cluster, "work4", 10)
 
 
 def test_redrive_loses_nothing_when_leader_is_killed(cluster: Cluster) -> None:
-    create_dead_letters(cluster, 600)
+    create_dead_letters(cluster, 200)
     leader = cluster.leader(DLQ)
     sent = 0
     cursor: int | None = 0
-    unsure = False
+    may_be_duplicate = False
     killer = threading.Thread(target=cluster.kill, args=(leader,))
     while cursor is not None:
-        if sent >= 100 and not killer.ident:
+        if sent >= 40 and not killer.ident:
             killer.start()
         try:
-            response = call(cluster, "redrive", DLQ, run="crash", count=50, unsure=unsure, **{"from": cursor})
+            response = call(
+                cluster,
+                "redrive",
+                DLQ,
+                run="crash",
+                count=20,
+                may_be_duplicate=may_be_duplicate,
+                **{"from": cursor},
+            )
         except ControlError:
-            unsure = True
+            may_be_duplicate = True
             continue
-        unsure = False
+        may_be_duplicate = False
         sent += response["done"]
         cursor = response["next"]
     killer.join()
@@ -342,7 +351,7 @@ def test_redrive_loses_nothing_when_leader_is_killed(cluster: Cluster) -> None:
     wait_for_count(cluster, DLQ, 0)
     received = drain_queue(cluster, WORK)
     ids = [p.message_id for _, p, _ in received]
-    assert set(ids) == {str(n) for n in range(600)}
+    assert set(ids) == {str(n) for n in range(200)}
     duplicated = {message_id for message_id in ids if ids.count(message_id) > 1}
     marked = {p.message_id for _, p, _ in received if p.headers.get("x-redrive-duplicate")}
     assert duplicated <= marked

@@ -14,7 +14,7 @@ from brokers.engine.control.rows import Queue
 from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
-from tests.cluster.test_queue_limits import declare, force_leader_change, publish_accepted
+from tests.cluster.test_queue_limits import declare, kill_leader, publish_accepted
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
@@ -47,7 +47,7 @@ def test_pause_survives_the_loss_of_the_leader(cluster: Cluster) -> None:
     assert (paused.paused, paused.paused_by, paused.pause_reason) == ("operator", "ana", "migration")
     with channel_on(cluster, node) as channel:
         publish_accepted(channel, "held", b"a")
-        force_leader_change(cluster, "kill", "held")
+        kill_leader(cluster, "held")
         assert channel.basic_get("held")[0] is None
         assert call(cluster, "queue_at_leader", "held") == paused
         assert call(cluster, "resume_queue", "held") is None
@@ -65,7 +65,7 @@ def test_exported_pause_is_restored_with_its_queue(cluster: Cluster) -> None:
     queues = cluster.wait_for(export, "the pause is exported")
     with channel_on(cluster, node) as channel:
         channel.queue_delete("saved")
-    assert cluster.control.call("import_definitions", {"definitions": {"queues": queues}})["made"]
+    assert cluster.control.call("import_definitions", {"definitions": {"queues": queues}})["created"]
     restored = call(cluster, "queue_at_leader", "saved")
     assert (restored.paused_by, restored.paused_until, restored.resume_rate) == (
         "ana",
