@@ -148,7 +148,7 @@ class TopologyOperation(OperationType[P]):
 
     access = WRITES_CLUSTER
     required_capability = "change_topology"
-    settle_timeout_s = METADATA_TIMEOUT_S
+    verify_timeout_s = METADATA_TIMEOUT_S
 
 
 class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
@@ -556,7 +556,7 @@ class ReleaseDelayed(
     access = WRITES_CLUSTER
     parameter_model = DelayedMessagesParameters
     can_be_partial = True
-    settle_timeout_s = 5.0
+    verify_timeout_s = 5.0
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters

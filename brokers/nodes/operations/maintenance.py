@@ -65,7 +65,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     required_capability = "drain"
     parameter_model = DrainNodeParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
     unit: ClassVar[str] = ""
 
     def plan(
@@ -144,7 +144,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
     required_capability = "drain"
     parameter_model = NodeParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
         name = params.node
@@ -305,7 +305,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
     irreversible = True
     unit: ClassVar[str] = ""
 
@@ -411,7 +411,7 @@ class KillNode(OperationType[NodeProcessParameters]):
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
     target_template = "{node}"
-    settle_timeout_s = ELECTION_TIMEOUT_S
+    verify_timeout_s = ELECTION_TIMEOUT_S
     irreversible = True
 
     def plan(

@@ -21,16 +21,16 @@ from brokers.engine.core.amqp.errors import AmqpError, exclusive_use, unexpected
 from brokers.engine.core.amqp.frames import content_frames, method_frame
 from brokers.engine.core.amqp.handlers import handle
 from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.engine.core.amqp.port import Outcome
 from brokers.engine.core.amqp.prefetch import SharedPrefetch
 from brokers.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.engine.core.amqp.transaction import HeldPublish, Transaction
 from brokers.engine.core.amqp.unacked import AckTimeoutMonitor, PositionGroups, Unacked
+from brokers.engine.core.client import Outcome
 
 if TYPE_CHECKING:
     from brokers.engine.core.amqp.connection import Connection
     from brokers.engine.core.amqp.consumer import Consumer
-    from brokers.engine.core.amqp.port import Delivery, Queue, Target
+    from brokers.engine.core.client import Delivery, Queue, Target
 
 _RETURN = m.encode(m.BasicReturn())[:-2]
 """The ``basic.return`` payload up to the exchange and routing key. The reply code is always 312 NO_ROUTE."""
@@ -117,6 +117,10 @@ class Channel:
         """The number of messages published in confirm mode."""
         return self.confirms.published if self.confirms is not None else 0
 
+    @property
+    def shared_prefetch_limit(self) -> int:
+        return self.shared_prefetch.limit
+
     def queues_in_use(self) -> Iterator[str]:
         """Return the queues that the channel consumes from or holds messages of now, with repetitions."""
         consumers = chain(tuple(self.consumers.values()), (held[0] for held in tuple(self.unacked.values())))
@@ -172,7 +176,7 @@ class Channel:
         target = self._resolve_target(message.route, message.header, message.is_special)
         self.connection.counts.publish += 1
         if self.tx is not None:
-            pinned = self.connection.broker.pin(target, message.header)
+            pinned = self.connection.broker.router.pin(target, message.header)
             held = HeldPublish(
                 message.route, message.header, message.body, message.mandatory, message.is_special, *pinned
             )
@@ -205,7 +209,7 @@ class Channel:
         May raise ``AmqpError``.
         """
         try:
-            return self.connection.broker.resolve_special(self, route, header)
+            return self.connection.broker.router.resolve_special(self, route, header)
         except AmqpError as exc:
             raise exc.during(*PUBLISH_IDS) from None
 
@@ -215,7 +219,7 @@ class Channel:
         May raise ``AmqpError``.
         """
         try:
-            return self.connection.broker.resolve(self, route)
+            return self.connection.broker.router.resolve(self, route)
         except AmqpError as exc:
             raise exc.during(*PUBLISH_IDS) from None
 
@@ -450,7 +454,7 @@ class Channel:
             consumer.has_started = True
             self.connection.broker.events.consumer_started(consumer)
         consumer.is_active = not self.connection.is_close_pending
-        consumer.is_gated = self.shared_prefetch.needs_gating(consumer)
+        consumer.needs_delivery_check = self.shared_prefetch.needs_delivery_check(consumer)
         if consumer.buffered:
             buffered, consumer.buffered = consumer.buffered, []
             consumer.deliver(buffered)
@@ -474,7 +478,7 @@ class Channel:
         if consumer.has_started:
             self.connection.broker.events.consumer_stopped(consumer)
         consumer.is_active = False
-        consumer.is_gated = True
+        consumer.needs_delivery_check = True
         self.shared_prefetch.remove(consumer)
 
     def set_prefetch(self, limit: int) -> None:
@@ -497,7 +501,7 @@ class Channel:
 
     def _apply_prefetch(self) -> None:
         for consumer in self.consumers.values():
-            consumer.is_gated = self.shared_prefetch.needs_gating(consumer)
+            consumer.needs_delivery_check = self.shared_prefetch.needs_delivery_check(consumer)
             prefetch = self.shared_prefetch.effective_prefetch(consumer)
             if prefetch != consumer.prefetch:
                 consumer.prefetch = prefetch
@@ -505,7 +509,7 @@ class Channel:
                     consumer.queue.limit(consumer)
         self.shared_prefetch.refill()
 
-    def deliver_gated(self, consumer: Consumer, batch: Sequence[Delivery]) -> None:
+    def deliver_checked(self, consumer: Consumer, batch: Sequence[Delivery]) -> None:
         """Send, buffer or requeue deliveries for a consumer that is inactive or under a global prefetch."""
         if self.state is not ChannelState.OPEN:
             # the broker has already requeued this consumer's messages, including those in flight

@@ -34,7 +34,7 @@ from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.raft.records import UnreadableRecord
 from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.management.internal_vhost import check_call
+from brokers.engine.node.cluster.internal_vhost import check_call
 from brokers.engine.node.cluster.peers import JSON, Peers
 from brokers.engine.node.listeners.requests import OutcomeUnknownError, Request
 
@@ -355,7 +355,7 @@ class LeaderRouter:
             replica = self._queues.replicas.get(info.group)
             if replica is not None and replica.leader is not None:
                 return await answer(LeaderQueue(info, replica, replica.leader))
-            leader, _ = self._queues.leaders.get(info.group, (0, 0))
+            leader = self._queues.leader_of(info.group)
             if leader in self._peers.links:
                 try:
                     return await self._calls.call_node(leader, method, params)

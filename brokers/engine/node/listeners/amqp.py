@@ -18,13 +18,14 @@ from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, cast
 
-from brokers.engine.control.gate import Admission, Gate
+from brokers.engine.control.gate import Admission, ConnectionLimiter
 from brokers.engine.core.amqp.connection import Connection
 from brokers.engine.core.amqp.constants import ConnectionSettings
 from brokers.engine.node.listeners import addresses as listener_addresses
 from brokers.engine.node.listeners import oauth_settings
 from brokers.engine.node.listeners.proxied import ProxiedProtocol
 from brokers.engine.node.listeners.tls import TlsCertificates, from_environment
+from brokers.engine.node.scheduler import Phase, RecurringCheck
 from brokers.engine.safe_log import unauthenticated_log
 from brokers.environment import env
 
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
     from brokers.engine.config import ClusterConfig, NodeConfig
-    from brokers.engine.core.amqp.consumer import Consumer
+    from brokers.engine.core.client import ClientConsumer
     from brokers.engine.node.clocks import SteadyClock
     from brokers.engine.node.listeners.broker import NodeBroker
     from brokers.engine.node.local_node import LocalNode
@@ -53,10 +54,12 @@ MAX_CONNECTIONS = 20_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
 """High enough for the clients behind one NAT or proxy to reconnect all at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
+HEARTBEAT_CHECK_INTERVAL_S = 0.5
+"""Half of the shortest heartbeat timeout that a client can negotiate."""
 MAX_CHECKS_PER_TICK = 500
-"""Maximum number of connections of one round whose heartbeats and timeouts are checked in a tick of the node."""
+"""Maximum number of connections with a short heartbeat, and of other connections, that one tick checks."""
 SHORT_HEARTBEAT_S = 10
-"""Connections with a shorter heartbeat have their own round, because one over all connections can take seconds."""
+"""Connections with a shorter heartbeat do not wait for the checks of the others, which can lag by seconds."""
 
 _log = logging.getLogger(__name__)
 
@@ -352,15 +355,26 @@ class ClientSockets:
         self.by_connection: dict[Connection, AmqpSocket] = {}
         self.dirty: set[AmqpSocket] = set()
         self._wake = scheduler.wake
-        self._unchecked: dict[bool, list[AmqpSocket]] = {True: [], False: []}
-        """The rest of each round of checks, by whether its connections have a short heartbeat."""
+        self._short_heartbeats, self._long_heartbeats = (
+            RecurringCheck(
+                scheduler, Phase.CLIENTS, self._check, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
+            )
+            for _ in range(2)
+        )
+        self.checks = [self._short_heartbeats]
+        """The checks to which each new socket is added."""
+        scheduler.add_work_source(lambda: self.dirty)
 
     def add(self, client: AmqpSocket) -> None:
         self.by_connection[client.connection] = client
+        for check in self.checks:
+            check.add(client)
 
     def remove(self, client: AmqpSocket) -> None:
         del self.by_connection[client.connection]
         self.dirty.discard(client)
+        for check in (*self.checks, self._long_heartbeats):
+            check.discard(client)
         self._wake()
 
     def mark_dirty(self, client: AmqpSocket) -> None:
@@ -373,37 +387,33 @@ class ClientSockets:
         for client in sockets:
             client.flush()
 
-    def schedule_checks(self) -> None:
-        """Start the rounds of heartbeat and timeout checks that are not in progress."""
-        for is_short, unchecked in self._unchecked.items():
-            if not unchecked:
-                unchecked.extend(
-                    client
-                    for connection, client in self.by_connection.items()
-                    if (0 < connection.heartbeat < SHORT_HEARTBEAT_S) == is_short
-                )
+    def _check(self, client: AmqpSocket) -> int:
+        """Check a connection's heartbeat and timeouts."""
+        connection = client.connection
+        # The heartbeat is negotiated before the virtual host is opened, and never changes afterward.
+        if connection.vhost and not 0 < connection.heartbeat < SHORT_HEARTBEAT_S:
+            self._short_heartbeats.discard(client)
+            self._long_heartbeats.add(client)
+        self.dirty.add(client)
+        client.tick()
+        return 1
 
-    def tick(self) -> None:
-        """Check the heartbeats and timeouts of the next ``MAX_CHECKS_PER_TICK`` connections of each round."""
-        for unchecked in self._unchecked.values():
-            for _ in range(min(len(unchecked), MAX_CHECKS_PER_TICK)):
-                client = unchecked.pop()
-                if client.connection in self.by_connection:
-                    client.tick()
-                    self.dirty.add(client)
-
-    def is_congested(self, consumer: Consumer) -> bool:
+    def is_congested(self, consumer: ClientConsumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full."""
-        client = self.by_connection.get(consumer.channel.connection)
+        client = self._socket_of(consumer)
         return client is not None and client.is_congested
 
-    def cancel_consumers(self, consumers: Iterable[Consumer]) -> None:
+    def cancel_consumers(self, consumers: Iterable[ClientConsumer]) -> None:
         """Send ``basic.cancel`` to each of ``consumers``."""
         for consumer in consumers:
-            consumer.channel.cancelled_by_broker(consumer)
-            client = self.by_connection.get(consumer.channel.connection)
+            consumer.on_queue_closed()
+            client = self._socket_of(consumer)
             if client is not None:
                 self.mark_dirty(client)
+
+    def _socket_of(self, consumer: ClientConsumer) -> AmqpSocket | None:
+        connection = consumer.channel.connection
+        return self.by_connection.get(connection) if isinstance(connection, Connection) else None
 
     def close_all(self, reason: str) -> None:
         for client in list(self.by_connection.values()):
@@ -442,7 +452,7 @@ class AmqpListener:
     def __init__(
         self, local: LocalNode, config: ListenerConfig, accept: Callable[[Admission], AmqpSocket]
     ) -> None:
-        self.gate = amqp_gate(config.max_connections)
+        self.limiter = amqp_limiter(config.max_connections)
         self.accept = accept
         self._local = local
         self._config = config
@@ -464,8 +474,10 @@ class AmqpListener:
         self, hosts: list[str], port: int, tls: Callable[[], SSLContext] | None
     ) -> asyncio.Server:
         if self._config.uses_proxy_protocol:  # The proxy sends its header before the TLS handshake.
-            return await self.gate.listen(partial(ProxiedProtocol, self.gate, self.accept, tls), hosts, port)
-        return await self.gate.listen(self.accept, hosts, port, tls)
+            return await self.limiter.listen(
+                partial(ProxiedProtocol, self.limiter, self.accept, tls), hosts, port
+            )
+        return await self.limiter.listen(self.accept, hosts, port, tls)
 
     def open_ports(self) -> list[tuple[str, int, bool]]:
         """Return the address, the port and the use of TLS of each socket that is accepting clients."""
@@ -521,9 +533,9 @@ def max_connections() -> int:
     return default if env.MQ_MAX_CONNECTIONS is None else env.MQ_MAX_CONNECTIONS
 
 
-def amqp_gate(max_open: int) -> Gate:
+def amqp_limiter(max_open: int) -> ConnectionLimiter:
     """Return the connection limiter that the AMQP and AMQPS ports share."""
-    return Gate("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
+    return ConnectionLimiter("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
 
 
 def connection_settings() -> ConnectionSettings:

@@ -7,21 +7,20 @@ of that sum and limited separately.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.connection import Connection
+from brokers.engine.core.client import ClientChannel, ClientConnection
 from brokers.engine.core.session.link import QueueLink
 from brokers.engine.node.queues.targets import Gather
+from brokers.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.engine.node.alarms import Alarms
-    from brokers.engine.node.cluster.directory import Directory
+    from brokers.engine.node.layers import ClusterLayer
     from brokers.engine.node.queues.manager import Queues
-    from brokers.engine.node.scheduler import Scheduler
 
 CHECK_INTERVAL_S = 0.1
 STALLED_AFTER_S = 0.5
@@ -46,7 +45,7 @@ class _Backlog:
     committed: int
     progress_at: float
     leader_seen_at: float
-    connections: set[Connection] = field(default_factory=set)
+    connections: set[ClientConnection] = field(default_factory=set)
     """Connections that are throttled or were notified because of this link."""
 
 
@@ -54,32 +53,28 @@ class QueueBackpressure:
     """Throttles the publishers of stalled queues."""
 
     def __init__(
-        self,
-        scheduler: Scheduler,
-        directory: Directory,
-        queues: Queues,
-        alarms: Alarms,
-        connections: Mapping[Connection, str],
+        self, cluster: ClusterLayer, queues: Queues, alarms: Alarms, connections: Container[ClientConnection]
     ) -> None:
-        self._scheduler = scheduler
-        self._directory = directory
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
         self._queues = queues
         self._alarms = alarms
         self._connections = connections
         self._backlogs: dict[QueueLink, _Backlog] = {}
         self._stalled: list[QueueLink] = []
-        self._restricted: set[Connection] = set()
+        self._restricted: set[ClientConnection] = set()
         self._leaderless_bytes = 0
         self._check_at = 0.0
+        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.tick)
 
     @property
     def exempt_bytes(self) -> int:
         """The uncommitted bytes of stalled queues, which do not count toward the node-wide publish throttle."""
-        total = sum(link.backlog_bytes for link in self._stalled)
-        with_leader = sum(link.backlog_bytes for link in self._stalled if link.leader is not None)
+        total = sum(link.publishes.backlog_bytes for link in self._stalled)
+        with_leader = sum(link.publishes.backlog_bytes for link in self._stalled if link.leader is not None)
         return total - max(0, with_leader - SLOW_LINKS_FACTOR * self._alarms.throttle_bytes)
 
-    def admit(self, channel: Channel, link: QueueLink) -> bool:
+    def admit(self, channel: ClientChannel, link: QueueLink) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
         connection = channel.connection
         if (
@@ -105,16 +100,21 @@ class QueueBackpressure:
             return
         self._check_at = now + CHECK_INTERVAL_S
         self._find_stalled(now)
-        self._leaderless_bytes = sum(link.backlog_bytes for link in self._stalled if link.leader is None)
-        is_over_limit = sum(link.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
-        throttled: set[Connection] = set()
-        reasons: dict[Connection, str] = {}
+        self._leaderless_bytes = sum(
+            link.publishes.backlog_bytes for link in self._stalled if link.leader is None
+        )
+        is_over_limit = (
+            sum(link.publishes.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
+        )
+        throttled: set[ClientConnection] = set()
+        reasons: dict[ClientConnection, str] = {}
         for link in self._stalled:
             backlog = self._backlogs[link]
             link.is_congested = (
-                is_over_limit or link.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
+                is_over_limit
+                or link.publishes.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
             )
-            backlog.connections &= self._connections.keys()
+            backlog.connections = {client for client in backlog.connections if client in self._connections}
             if link.is_congested:
                 throttled |= backlog.connections
             if now - backlog.leader_seen_at >= NOTIFY_AFTER_S:
@@ -130,8 +130,8 @@ class QueueBackpressure:
         previous, self._backlogs, self._stalled = self._backlogs, {}, []
         for link in self._queues.load.links:
             backlog = previous.get(link)
-            if backlog is None or backlog.committed != link.committed_batches:
-                backlog = _Backlog(link.committed_batches, now, now)
+            if backlog is None or backlog.committed != link.publishes.committed_batches:
+                backlog = _Backlog(link.publishes.committed_batches, now, now)
             if link.leader is not None:
                 backlog.leader_seen_at = now
             self._backlogs[link] = backlog
@@ -139,6 +139,7 @@ class QueueBackpressure:
                 self._stalled.append(link)
 
 
-def _awaiting_confirms(link: QueueLink) -> set[Connection]:
-    sinks = (sink.publisher if isinstance(sink, Gather) else sink for sink in link.waiting_sinks)
-    return {sink.connection for sink in sinks if isinstance(sink, Channel)}
+def _awaiting_confirms(link: QueueLink) -> set[ClientConnection]:
+    sinks = (sink.publisher if isinstance(sink, Gather) else sink for sink in link.publishes.waiting_sinks)
+    # Only a client's channel has a connection. The broker's own publishers have none.
+    return {connection for sink in sinks if (connection := getattr(sink, "connection", None)) is not None}

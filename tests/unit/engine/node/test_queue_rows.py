@@ -12,8 +12,8 @@ from brokers.engine.config import ClusterConfig
 from brokers.engine.core.amqp.methods import QueueDeclare
 from brokers.engine.management import cluster_view, queue_stats
 from brokers.engine.management.queue_stats import QueueRows
-from brokers.engine.node.node import Node
 from brokers.engine.node.queues.replicas import QueueReplica
+from brokers.engine.node_process import Node
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -36,7 +36,7 @@ async def node_with_queues(folder: Path, count: int) -> Node:
     for number in range(count):
         await declare(node, f"q{number}")
     for info in list(node.service.metadata.state.queues()):
-        node.queues.link(info).add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
+        node.queues.link(info).publishes.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
     while any(not replica.state.messages for replica in node.queues.replicas.values()):
         await asyncio.sleep(0)
     return node

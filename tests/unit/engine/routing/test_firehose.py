@@ -8,10 +8,10 @@ from typing import cast
 from brokers.engine.core.amqp import methods as m
 from brokers.engine.core.amqp.channel import Channel
 from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.port import Target
 from brokers.engine.core.amqp.properties import BasicProperties, body_size, decode_properties, encode_header
 from brokers.engine.core.amqp.routes import join_route, split_route
 from brokers.engine.core.amqp.table import MAX_DEPTH, Timestamp
+from brokers.engine.core.client import Target
 from brokers.engine.core.metadata import commands, snapshot
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.session.link import QueueLink
@@ -78,7 +78,9 @@ def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None
             QueueLink,
             SimpleNamespace(
                 is_congested=False,
-                add=lambda sink, tag, route, header, body: added.append(split_route(route)),
+                publishes=SimpleNamespace(
+                    add=lambda sink, tag, route, *content: added.append(split_route(route))
+                ),
             ),
         )
 

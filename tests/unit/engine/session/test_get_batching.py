@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.amqp.port import Outcome
+from brokers.engine.core.client import Outcome
 from brokers.engine.core.queue import entries
 from brokers.engine.core.session import messages as m
 from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
@@ -19,7 +19,7 @@ def get_and_ack(turns: SteppedQueue, number: int) -> None:
     [(delivery, _)] = replies
     assert delivery is not None
     holder = turns.holders[-1]
-    link.hold(holder)
+    link.consumers.hold(holder)
     link.settle(holder, (delivery[0],), Outcome.ACK)
     turns.deliver_to_link(turns.turn())
 
