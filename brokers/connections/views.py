@@ -53,7 +53,7 @@ class ClientsPage(ListingPage):
             "states": self.filter_choices.get("state"),
             "filter_values": self.params,
             "list_name": f"{self.kind}s",
-            "shown": urlencode({name: value for name, value in self.params.items() if name != "page"}),
+            "shown": urlencode(self.view_params),
             "nodes": sorted(state.nodes),
             "vhosts": sorted(state.vhosts),
             "client_address": state.client_address,
@@ -73,8 +73,6 @@ class ClientsPage(ListingPage):
 
 
 class ConnectionsPage(ClientsPage):
-    """All connections."""
-
     kind = "connection"
     csv_columns = Connection
     key_fields = ("id",)
@@ -106,8 +104,6 @@ class ConnectionsPage(ClientsPage):
 
 
 class ChannelsPage(ClientsPage):
-    """All channels."""
-
     kind = "channel"
     csv_columns = Channel
     key_fields = ("connection", "number")
@@ -199,7 +195,6 @@ class CloseConnectionView(OperationView):
     """Close a connection and send the reason to its client."""
 
     kind = CloseConnection()
-    confirm_label = gettext_lazy("Close connection")
     title = gettext_lazy("Close connection")
     parent = ("connections",)
 

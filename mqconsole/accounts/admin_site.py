@@ -13,8 +13,8 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 
 from brokers.ui.reauthentication import StepUpRequest
+from brokers.utils.authorization import MANAGE
 from mqconsole.accounts import reauthentication
-from mqconsole.accounts.roles import MANAGE
 
 HIDDEN_MODELS: Final = (
     "account.emailaddress",
@@ -23,7 +23,10 @@ HIDDEN_MODELS: Final = (
     "socialaccount.socialapp",
     "socialaccount.socialtoken",
 )
-"""Users sign in by username, second-factor keys must stay secret, and providers are configured in the settings.
+"""The allauth models that the admin does not show.
+
+Users sign in by username and not by email, second-factor keys must stay secret, and providers are configured in
+the settings.
 """
 
 AnyView = TypeVar("AnyView", bound=Callable[..., Any])

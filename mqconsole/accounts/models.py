@@ -32,8 +32,6 @@ def _new_session_salt() -> str:
 
 
 class UserManager(BaseUserManager["User"]):
-    """Django's manager for users."""
-
     use_in_migrations = False
 
     def with_grant(self) -> models.QuerySet[User]:
@@ -69,7 +67,7 @@ class User(AbstractUser):
             stored = User.objects.select_for_update().get(pk=self.pk)
             reason = self._revocation_reason(stored, fields)
             if fields is None:
-                # An instance that was loaded before a revocation must not bring the old sessions back.
+                # Saving an instance that was loaded before a revocation must not make the old sessions valid again.
                 self.session_salt = stored.session_salt
             super().save(*args, **kwargs)
             if reason:
@@ -110,7 +108,7 @@ class User(AbstractUser):
 
     @property
     def is_confirmed(self) -> bool:
-        """False for a user whom the identity provider or the broker has rejected, or has not confirmed for long."""
+        """False if the identity provider or the broker has rejected the user, or the last check is too old."""
         if self.grant is None:
             return True
         if self.is_broker_user and not settings.MQ_BROKER_SIGN_IN:
@@ -313,7 +311,6 @@ class ApiToken(models.Model):
         return "expired" if self.expires <= timezone.now() else "valid"
 
     def revoke(self) -> None:
-        """Revoke the token permanently."""
         if self.revoked is None:
             self.revoked = timezone.now()
             self.save(update_fields=["revoked"])

@@ -39,8 +39,8 @@ from brokers.operations.parameters import Name, QueueParameters, TransferParamet
 from brokers.operations.risks import Risk, risk_refusal, risks_of_alterations
 from brokers.utils import plurals
 from brokers.utils.formatting import size
+from brokers.utils.translatable import format_plural, gettext_lazy
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, ngettext
 
 
 class ImportParameters(TransferParameters, QueueParameters):
@@ -59,7 +59,7 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
         missing = _("This upload has expired or belongs to another queue. Upload the file again.")
         refuse_if("" if uploads.has_upload(params.upload) else missing)
         upload, target = _open(params)
-        # Permissions were checked for the queue, so another queue's upload must stay out of reach.
+        # Permissions were checked only for this queue, so an upload for another queue is rejected.
         if (upload.manifest.cluster_name, target.saved.key) != (row.slug, target.key):
             raise PreconditionFailed(missing)
         queue, publisher = cluster.queue(params.vhost, params.name), cluster.client_publisher()
@@ -162,11 +162,11 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
     def summary(self, result: Mapping[str, Any]) -> str:
         text = _("Imported %s.") % plurals.messages(result["written"])
         if result["refused"]:
-            text += " " + ngettext(
+            text += " " + format_plural(
                 "%(count)s message was rejected by a full queue.",
                 "%(count)s messages were rejected by full queues.",
                 result["refused"],
-            ) % {"count": f"{result['refused']:,}"}
+            )
         return text
 
 

@@ -22,6 +22,7 @@ from django.views import View
 from markdown import Markdown
 
 from brokers.models import Cluster
+from brokers.utils.authorization import VIEW
 from monitoring.models import Rule
 
 RUNBOOKS_DIR: Final[Path] = settings.RUNBOOKS_DIR
@@ -91,7 +92,7 @@ def to_html(text: str, heading_offset: int = 0) -> SafeString:
 class RunbookPage(PermissionRequiredMixin, View):
     """Base class that provides the permission and the sidebar context for runbook pages."""
 
-    permission_required = "brokers.view_cluster"
+    permission_required = VIEW
     raise_exception = True
 
     def layout_context(self, request: HttpRequest) -> dict[str, Any]:
@@ -104,8 +105,6 @@ class RunbookPage(PermissionRequiredMixin, View):
 
 
 class RunbooksView(RunbookPage):
-    """Lists all runbooks."""
-
     def get(self, request: HttpRequest) -> HttpResponse:
         runbooks = [runbook for slug in slugs() if (runbook := find(slug)) is not None]
         return render(
@@ -114,8 +113,6 @@ class RunbooksView(RunbookPage):
 
 
 class RunbookView(RunbookPage):
-    """Shows one runbook."""
-
     def get(self, request: HttpRequest, slug: str) -> HttpResponse:
         runbook = find(slug)
         if runbook is None:
