@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,7 @@ from brokers.environment import VARIABLES, env
 from brokers.http_api.server.settings import Settings
 
 MASK: Final = "********"
+_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:)[^/]*(?=@)")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
@@ -66,7 +68,9 @@ def _describe_settings(
     configurable = {rule.variable for rule in RULES}
     for name, variable in VARIABLES.items():
         if value := env.text(name):
-            yield name, MASK if variable.is_secret else value, sources.get(name, "environment")
+            # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password.
+            shown = MASK if variable.is_secret else _URL_PASSWORD.sub(rf"\1{MASK}", value)
+            yield name, shown, sources.get(name, "environment")
         elif name in configurable and variable.default_text:
             yield name, variable.default_text, "default"
 

@@ -292,6 +292,11 @@ def test_config_check_shows_sources_and_masks_secrets(tmp_path: Path, command: t
     assert sum(line.startswith("warning: unknown") for line in lines) == 1
 
 
+def test_config_check_masks_the_password_in_a_url(tmp_path: Path) -> None:
+    result = run_cli(tmp_path, "config", "check", MQ_BACKUPS="ftp://mq:hunter@2@files.example.org/backups")
+    assert "ftp://mq:********@files.example.org/backups" in result.stdout, result.stderr
+
+
 def test_config_check_loads_the_files_that_a_node_would(tmp_path: Path) -> None:
     write(tmp_path, {"etc/rabbitmq.conf": f"{TLS}load_definitions = a.pem", "etc/a.pem": "garbage"})
     result = run_cli(tmp_path / "home", "config", "check", MQ_CONFIG_DIR=str(tmp_path / "etc"))
