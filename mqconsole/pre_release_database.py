@@ -38,6 +38,8 @@ UPDATE django_content_type SET app_label = 'accounts' WHERE app_label = 'people'
 UPDATE accounts_providergrant SET tokens = reencrypt(tokens);
 UPDATE brokers_savedview SET query = replace(replace(query, 'unread=', 'no_consumers='), 'died=', 'dead_lettered=');
 UPDATE monitoring_rule SET slug = 'backup-unverified' WHERE slug = 'backup-unproven';
+UPDATE monitoring_route SET labels = json_set(labels, '$.rule', 'backup-unverified')
+    WHERE json_extract(labels, '$.rule') = 'backup-unproven';
 """
 _METRICS: Final = {
     "answers": "reachable",

@@ -140,6 +140,18 @@ def test_converted_tokens_can_be_decrypted(old_database: Path) -> None:
     assert decrypt(tokens, f"{table}.tokens") == '{"refresh_token": "r"}'
 
 
+def test_converted_route_matches_the_renamed_rule(old_database: Path) -> None:
+    with closing(sqlite3.connect(old_database)) as database, database:
+        database.execute(
+            "INSERT INTO monitoring_route VALUES (1, 0, 'info', ?, 1, 0, 1, 1)",
+            [json.dumps({"rule": "backup-unproven", "team": "ops"})],
+        )
+    pre_release_database.convert(old_database)
+    with closing(sqlite3.connect(old_database)) as database:
+        [(labels,)] = database.execute("SELECT labels FROM monitoring_route")
+    assert json.loads(labels) == {"rule": "backup-unverified", "team": "ops"}
+
+
 def test_backup_from_before_archive_coverage_is_converted(old_database: Path, migrated: Path) -> None:
     with closing(sqlite3.connect(old_database)) as database:
         database.executescript(UNDO_ARCHIVE_COVERAGE)
