@@ -152,8 +152,6 @@ class SetVHostView(AccessControlView):
 
 
 class DeleteVHostView(AccessControlView):
-    """Delete a virtual host and everything in it."""
-
     kind = DeleteVHost()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete virtual host %s")
@@ -253,8 +251,6 @@ class SetUserLimitsView(AccessControlView):
 
 
 class DeleteBrokerUserView(AccessControlView):
-    """Delete a broker user and its permissions."""
-
     kind = DeleteBrokerUser()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete user %s")
@@ -265,7 +261,6 @@ class SetPermissionView(AccessControlView):
     """Set the permissions of the user in the URL for one virtual host."""
 
     kind: ClassVar[OperationType] = SetPermission()
-    confirm_label = gettext_lazy("Set permission")
     title = gettext_lazy("Set permissions for %s")
     parent = "settings-user", "user"
     skips_plan_review = True
@@ -290,10 +285,7 @@ class SetPermissionView(AccessControlView):
 
 
 class ClearPermissionView(AccessControlView):
-    """Clear a user's permissions for one virtual host."""
-
     kind: ClassVar[OperationType] = ClearPermission()
-    confirm_label = gettext_lazy("Clear permission")
     title = gettext_lazy("Clear the permissions of %(user)s in %(vhost)s")
     parent = "settings-user", "user"
     confirmation_kwarg = "user"
@@ -303,7 +295,6 @@ class SetTopicPermissionView(SetPermissionView):
     """Set the routing keys with which a user may publish and bind on a topic exchange."""
 
     kind = SetTopicPermission()
-    confirm_label = gettext_lazy("Set topic permission")
     title = gettext_lazy("Set topic permissions for %s")
     inputs = ("vhost", "exchange", "write", "read")
     submission_inputs = ("vhost", "exchange")
@@ -313,8 +304,5 @@ class SetTopicPermissionView(SetPermissionView):
 
 
 class ClearTopicPermissionView(ClearPermissionView):
-    """Clear a user's topic permissions for one exchange."""
-
     kind = ClearTopicPermission()
-    confirm_label = gettext_lazy("Clear topic permission")
     title = gettext_lazy("Clear the topic permissions of %(user)s on exchange %(exchange)s")

@@ -19,8 +19,8 @@ from brokers.models import Archive, BackupSchedule
 from brokers.operations.base import WRITES_CLUSTER, OperationType, Plan, PreconditionFailed, Report
 from brokers.operations.parameters import ClusterParameters, Internal, Name, NonNegativeInt
 from brokers.utils.formatting import duration
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, ngettext
 
 SCHEDULE_LIMITS: Final = {
     "every": (gettext_lazy("Backup interval (minutes)"), 5, 60 * 24 * 31),
@@ -104,7 +104,7 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
     ) -> Iterator[str]:
         stored = BackupSchedule.objects.filter(cluster__slug=params.cluster).first()
         # "due" is left out: the scheduler advances it as soon as it has started a backup.
-        return _unsaved(stored, params.model_dump(include={"enabled", *SCHEDULE_LIMITS}))
+        return _unsaved_value_problems(stored, params.model_dump(include={"enabled", *SCHEDULE_LIMITS}))
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("Saved the backup schedule.") if result["enabled"] else _("Disabled scheduled backups.")
@@ -117,7 +117,9 @@ def _check_limits(values: object, limits: Mapping[str, tuple[object, int, int]])
             raise PreconditionFailed(_("%(label)s must be between %(minimum)s and %(maximum)s.") % bounds)
 
 
-def _unsaved(stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]) -> Iterator[str]:
+def _unsaved_value_problems(
+    stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]
+) -> Iterator[str]:
     """Yield a sentence for each ``expected`` value, other than None, that the ``stored`` row does not have."""
     for name, value in expected.items():
         if value is not None and (actual := getattr(stored, name, None)) != value:
@@ -161,11 +163,11 @@ def schedule_warnings(row: models.Cluster, params: BackupScheduleParameters) -> 
     if any(getattr(after, name) < getattr(before, name) for name in RETENTION_FIELDS):
         completed = list(row.backups.filter(completed__isnull=False, scheduled=True))
         expired_count = len(expired(completed, *(getattr(after, name) for name in RETENTION_FIELDS)))
-        yield ngettext(
+        yield format_plural(
             "Retention is reduced: %(count)s existing backup will be permanently deleted within minutes.",
             "Retention is reduced: %(count)s existing backups will be permanently deleted within minutes.",
             expired_count,
-        ) % {"count": f"{expired_count:,}"}
+        )
 
 
 def _postponement_warnings(before: BackupSchedule, after: BackupSchedule) -> Iterator[str]:
@@ -272,7 +274,7 @@ class SetArchive(OperationType[ArchiveParameters]):
     ) -> Iterator[str]:
         stored = Archive.objects.filter(cluster__slug=params.cluster, enabled=True).first()
         if params.enabled:
-            yield from _unsaved(
+            yield from _unsaved_value_problems(
                 stored, {"name": result["name"], **params.model_dump(include=set(ARCHIVE_LIMITS))}
             )
         elif stored is not None:

@@ -193,7 +193,6 @@ class RecoverView(OperationView):
     has_live_preview = True
     submission_inputs = ("at",)
     recovery_form: RecoveryPointForm | None = None
-    """The parsed form, cached for the request."""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         if not self.cluster.archives.exists():
@@ -260,7 +259,7 @@ class RecoverView(OperationView):
 
 
 def _recovery_timestamp(archived: ArchiveReader, at: datetime, latest: datetime) -> float:
-    """Convert a whole second to a timestamp. The latest second stands for the exact end of the archive."""
+    """Convert the selected second to a timestamp. The last second of the archive means its exact end."""
     return archived.head.moment if at == latest else at.timestamp()
 
 
@@ -330,8 +329,6 @@ class ScheduleView(ProtectionView):
 
 
 class ArchiveView(ProtectionView):
-    """Configure the cluster's continuous archive."""
-
     required_capability = "archive"
     kind = SetArchive()
     title = gettext_lazy("Continuous archive")
