@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from brokers.engine.core.metadata.setting_sources import SelectionReason
+from brokers.engine.core.metadata.selection_reason import SelectionReason
 
 DestinationKind = Literal["queue", "exchange"]
 Arguments = Mapping[str, object]

@@ -8,8 +8,6 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 
 from msgspec import Meta
 
-from brokers.engine.core.messages.search import Term
-
 Row = TypeVar("Row")
 
 MAX_PAGE_SIZE: Final = 1000
@@ -96,6 +94,8 @@ def search_matcher(search: str) -> Callable[[Iterable[object]], bool]:
     Every word must be a substring of one of the strings. A word with the wildcard ``*`` must match a whole
     string.
     """
+    from brokers.engine.core.messages.search import Term  # Imported on demand, so that tools start faster.
+
     terms = [Term("", word) if "*" in word else word for word in search.casefold().split()]
 
     def matches(texts: Iterable[object]) -> bool:

@@ -1,4 +1,4 @@
-"""Control API rows for messages, message traces, dead letters and replays. See ``rows``."""
+"""Control API rows for messages, message traces, dead letters, replays and live tails. See ``rows``."""
 
 from __future__ import annotations
 
@@ -184,3 +184,21 @@ class Replay:
     unreadable: int = 0
     """Messages that RabbitMQ could not deliver over AMQP 0-9-1. They may or may not match the selection."""
     id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TailBatch:
+    """The sampled ``messages``, oldest first, out of the ``seen`` that passed since the previous read."""
+
+    messages: Sequence[Message] = ()
+    seen: int = 0
+    unmatched: int = 0
+    """The number of messages that were searched and did not match."""
+    search_gaps: Mapping[str, int] = field(default_factory=dict)
+    silent: Sequence[str] = ()
+    """The nodes whose messages are neither sampled nor counted."""
+
+    @property
+    def skipped(self) -> int:
+        """The number of messages that were left out because of a limit. They may or may not match."""
+        return self.seen - self.unmatched - len(self.messages)

@@ -1,39 +1,20 @@
-"""The result of reading a live tail, which the nodes and the RabbitMQ adapter produce in the same way."""
+"""Builds the batches of a live tail, in the same way for the nodes and the RabbitMQ adapter."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from time import thread_time
 from typing import Final
 
 from brokers.engine.control.message_codec import message_to_json
-from brokers.engine.control.message_rows import Message
+from brokers.engine.control.message_rows import Message, TailBatch
 from brokers.engine.core.amqp.properties import body_size
 from brokers.engine.core.messages.sampling import MAX_SELECTED_MESSAGES, SampledMessage, select
 from brokers.engine.core.messages.search import MessageSearch
 
 LEASE_S: Final = 10.0
 """A node ends a tail that has not been read for this long."""
-
-
-@dataclass(frozen=True, slots=True)
-class TailBatch:
-    """The sampled ``messages``, oldest first, out of the ``seen`` that passed since the previous read."""
-
-    messages: Sequence[Message] = ()
-    seen: int = 0
-    unmatched: int = 0
-    """The number of messages that were searched and did not match."""
-    search_gaps: Mapping[str, int] = field(default_factory=dict)
-    silent: Sequence[str] = ()
-    """The nodes whose messages are neither sampled nor counted."""
-
-    @property
-    def skipped(self) -> int:
-        """The number of messages that were left out because of a limit. They may or may not match."""
-        return self.seen - self.unmatched - len(self.messages)
 
 
 def build_batch(

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from brokers.engine.control import api
 from brokers.engine.control.message_codec import parse_search
+from brokers.engine.control.message_rows import TailBatch
 from brokers.engine.control.protocol import conflict
-from brokers.engine.control.tail_rows import LEASE_S, TailBatch, build_batch, merge_batches
+from brokers.engine.control.tail_rows import LEASE_S, build_batch, merge_batches
 from brokers.engine.core.messages.sampling import Sampler, TimeAllowance
 from brokers.engine.management.base import ManagementApi
 from brokers.engine.node.cluster.rpc import check_exists

@@ -25,9 +25,9 @@ from brokers.engine.control.message_rows import (
     DeadLetterSummary,
     Message,
     Replay,
+    TailBatch,
     TimelineBucket,
 )
-from brokers.engine.control.tail_rows import TailBatch
 
 DEFAULT_MAX_BODY_BYTES: Final = 64 * 1024
 DEFAULT_PREVIEW_BYTES: Final = 256

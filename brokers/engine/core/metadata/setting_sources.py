@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final
 
 from brokers.engine.core.metadata.policies import Policy, apply_to_kinds, effective_policy, merge_policies
+from brokers.engine.core.metadata.selection_reason import SelectionReason
 from brokers.engine.core.metadata.topology import QueueInfo
 from brokers.engine.core.metadata.vhost import VHost
 from brokers.engine.core.queue.settings import gate_strictness, resolve_settings, strictness
@@ -33,12 +34,6 @@ class Setting:
     value: object
     origin: Origin
     sources: tuple[tuple[Origin, object], ...]
-
-
-SelectionReason = Literal["only", "priority", "name", "chosen", "lower-priority", "later-name", "passed-over"]
-"""Why a matching policy applies: it is the only one, has the highest priority, is first by name among equal
-priorities, or was chosen arbitrarily by RabbitMQ. The last three values explain why a policy does not apply.
-"""
 
 
 @dataclass(frozen=True, slots=True)

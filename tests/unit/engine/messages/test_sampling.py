@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.control.tail_rows import TailBatch, build_batch, merge_batches
+from brokers.engine.control.message_rows import TailBatch
+from brokers.engine.control.tail_rows import build_batch, merge_batches
 from brokers.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.engine.core.amqp.routes import join_route
 from brokers.engine.core.messages import sampling
