@@ -53,7 +53,7 @@ dist: $(VENV)/.dev-installed
 image:
 	BUILDAH_FORMAT=docker DOCKER_BUILDKIT=1 $(CONTAINER_ENGINE) build --file deploy/Dockerfile --tag $(IMAGE) \
 		$(if $(findstring podman,$(CONTAINER_ENGINE)),--ignorefile deploy/Dockerfile.dockerignore) \
-		--build-arg VERSION=$$(sed -n 's/^RELEASE = "\(.*\)"/\1/p' brokers/engine/__init__.py) \
+		--build-arg VERSION=$$(sed -n 's/^RELEASE = "\(.*\)"/\1/p' brokers/embedded/engine/__init__.py) \
 		--build-arg REVISION=$$(git rev-parse HEAD 2>/dev/null) $(IMAGE_ARGS) .
 
 .PHONY: docs screenshots

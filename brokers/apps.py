@@ -17,7 +17,7 @@ class BrokersConfig(AppConfig):
     verbose_name = _("Clusters")
 
     def ready(self) -> None:
-        from brokers.operations import discover_operations
+        from brokers.framework.operations import discover_operations
 
         discover_operations()
         register_converter(NameConverter, "name")

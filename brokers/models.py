@@ -1,6 +1,6 @@
 """The console's own data: registered clusters, operations, events and backups.
 
-Queues, messages and nodes are not stored here. They live in the cluster, and ``brokers.live`` caches their
+Queues, messages and nodes are not stored here. They live in the cluster, and ``brokers.framework.live`` caches their
 state.
 """
 
@@ -539,7 +539,7 @@ class Demo(models.Model):
 
 
 class Retention(models.Model):
-    """The retention period for one type of data. See ``brokers.retention.operations``."""
+    """The retention period for one type of data. See ``brokers.features.retention.operations``."""
 
     kind = models.CharField(max_length=20, unique=True)
     seconds = models.PositiveBigIntegerField()

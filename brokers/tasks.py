@@ -7,9 +7,9 @@ import logging
 from celery import shared_task
 
 from brokers.adapters.errors import ClusterError
-from brokers.backups import schedule
+from brokers.features.backups import schedule
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster
-from brokers.operations import runner, worker
 
 logger = logging.getLogger(__name__)
 

@@ -2,24 +2,24 @@
 
 from django.urls import include, path
 
-from brokers.clusters.views.overview import HomeView
+from brokers.features.clusters.views.overview import HomeView
 
 _cluster_pages = [
-    path("", include("brokers.access.urls")),
-    path("", include("brokers.backups.urls")),
-    path("", include("brokers.clusters.urls")),
-    path("", include("brokers.connections.urls")),
-    path("", include("brokers.dead_letters.urls")),
-    path("", include("brokers.demo.urls")),
-    path("", include("brokers.drills.urls")),
-    path("", include("brokers.messages.urls")),
-    path("", include("brokers.moves.urls")),
-    path("", include("brokers.nodes.urls")),
-    path("", include("brokers.operation_log.urls")),
-    path("", include("brokers.queues.urls")),
-    path("", include("brokers.retention.urls")),
-    path("", include("brokers.topology.urls")),
-    path("", include("brokers.traffic_control.urls")),
+    path("", include("brokers.features.access.urls")),
+    path("", include("brokers.features.backups.urls")),
+    path("", include("brokers.features.clusters.urls")),
+    path("", include("brokers.features.connections.urls")),
+    path("", include("brokers.features.dead_letters.urls")),
+    path("", include("brokers.features.demo.urls")),
+    path("", include("brokers.features.drills.urls")),
+    path("", include("brokers.features.messages.urls")),
+    path("", include("brokers.features.moves.urls")),
+    path("", include("brokers.features.nodes.urls")),
+    path("", include("brokers.features.operation_log.urls")),
+    path("", include("brokers.features.queues.urls")),
+    path("", include("brokers.features.retention.urls")),
+    path("", include("brokers.features.topology.urls")),
+    path("", include("brokers.features.traffic_control.urls")),
 ]
 
 urlpatterns = [

@@ -10,10 +10,10 @@ from celery import shared_task
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from brokers.messages import uploads
-from brokers.messages.operations import export
+from brokers.features.messages import uploads
+from brokers.features.messages.operations import export
+from brokers.features.retention.operations import retention_period
 from brokers.models import Event
-from brokers.retention.operations import retention_period
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, schedule
 from monitoring.models import Alert

@@ -9,7 +9,7 @@ from celery import Celery
 from celery.signals import worker_init, worker_ready
 from django.conf import settings
 
-from brokers.supervisor import console_login, task_broker
+from brokers.embedded.supervisor import console_login, task_broker
 from monitoring.worker import HeartbeatStep
 
 logger = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from brokers.engine import __version__, secret_files
+from brokers.embedded.engine import __version__, secret_files
 from brokers.environment import ConfigError
 from brokers.management import lifecycle
 from mqconsole import paths
@@ -124,7 +124,7 @@ def main(argv: list[str] | None = None) -> None:
     elif name == "--version":
         print(f"{PROGRAM} {__version__}")
     elif name in RABBITMQ_TOOLS:
-        from brokers.ctl.main import run
+        from brokers.embedded.ctl.main import run
 
         raise SystemExit(run(RABBITMQ_TOOLS[name], arguments, paths.data_dir(), f"{PROGRAM} {name}"))
     elif name not in SUBCOMMANDS:
@@ -163,7 +163,7 @@ def prepare_environment(command_line: Sequence[str] = ()) -> None:
 
 def _apply_rabbitmq_conf(command_line: Sequence[str]) -> None:
     """Translate RabbitMQ's settings. Their errors stop only the commands that start the broker."""
-    from brokers.engine import rabbitmq_conf
+    from brokers.embedded.engine import rabbitmq_conf
 
     home, words = paths.data_dir(), list(command_line)
     if words[:1] == ["cluster"]:
@@ -181,7 +181,7 @@ def _apply_rabbitmq_conf(command_line: Sequence[str]) -> None:
 
 
 def _check_configuration() -> None:
-    from brokers.supervisor.config_check import check_configuration
+    from brokers.embedded.supervisor.config_check import check_configuration
 
     if not check_configuration(paths.data_dir(), print):
         raise SystemExit(EXIT_FAILURE)

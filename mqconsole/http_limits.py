@@ -24,8 +24,8 @@ from django.http import HttpRequest
 from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import ProtocolWrapper
 
-from brokers.backups.definitions_file import MAX_FILE_BYTES as MAX_DEFINITIONS_BYTES
-from brokers.http_api.console.signature import SIGNATURE_HEADER, is_signed
+from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER, is_signed
+from brokers.features.backups.definitions_file import MAX_FILE_BYTES as MAX_DEFINITIONS_BYTES
 from brokers.utils.authorization import MANAGE, VIEW
 from mqconsole.accounts.client_ip import is_trusted_proxy, network_of
 from mqconsole.accounts.models import ApiToken

@@ -14,8 +14,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
-from brokers.backups.console_database import write_copy
-from brokers.backups.errors import BackupError
+from brokers.features.backups.console_database import write_copy
+from brokers.features.backups.errors import BackupError
 from brokers.utils.encrypted_fields import decrypt, encrypt
 from brokers.utils.migration_history import PRE_RELEASE_MIGRATION
 

@@ -8,8 +8,8 @@ from dataclasses import asdict
 from importlib import import_module
 from typing import Final
 
-from brokers.supervisor import fork_server
-from brokers.supervisor.console import ConsoleSettings
+from brokers.embedded.supervisor import fork_server
+from brokers.embedded.supervisor.console import ConsoleSettings
 
 SHARED_MODULES: Final = (
     "celery.apps.beat",
@@ -38,7 +38,7 @@ def main() -> None:
     from django.conf import settings
     from django.db import connection, connections
 
-    from brokers.backups import console_database
+    from brokers.features.backups import console_database
     from mqconsole.celery import app
     from mqconsole.telemetry import tracing
 

@@ -12,7 +12,7 @@ from django.http import HttpRequest, HttpResponsePermanentRedirect, HttpResponse
 from django.middleware.common import CommonMiddleware
 from django.utils.deprecation import MiddlewareMixin
 
-from brokers.http_api.console.signature import SIGNATURE_HEADER
+from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER
 
 PROBE_PATHS: Final = ("/healthz", "/readyz")
 

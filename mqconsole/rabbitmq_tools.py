@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from brokers.ctl.main import run
+from brokers.embedded.ctl.main import run
 from brokers.environment import env
 from mqconsole import paths
 from mqconsole.container import stop

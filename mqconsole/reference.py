@@ -18,22 +18,22 @@ from typing import Any, Final
 
 from msgspec.json import schema_components
 
-from brokers.engine.control.api import COMMANDS, OTHER_CALL, Command
-from brokers.engine.rabbitmq_conf.supported import RULES
-from brokers.engine.rabbitmq_conf.unsupported import UNSUPPORTED
-from brokers.environment import VARIABLES, Environment
-from brokers.environment.variable import Section
-from brokers.http_api.prometheus import nodes
-from brokers.http_api.prometheus.exposition import (
+from brokers.embedded.engine.control.api import COMMANDS, OTHER_CALL, Command
+from brokers.embedded.engine.rabbitmq_conf.supported import RULES
+from brokers.embedded.engine.rabbitmq_conf.unsupported import UNSUPPORTED
+from brokers.embedded.http_api.prometheus import nodes
+from brokers.embedded.http_api.prometheus.exposition import (
     CONSOLE_PREFIX,
     DETAILED_PREFIX,
     RABBITMQ_PREFIX,
     ExportedMetric,
 )
-from brokers.http_api.prometheus.objects import CHANNEL_FAMILIES, CONNECTION_FAMILIES
-from brokers.http_api.prometheus.queues import QUEUE_FAMILIES
-from brokers.http_api.resources import ROUTES
-from brokers.operations import OPERATION_TYPES
+from brokers.embedded.http_api.prometheus.objects import CHANNEL_FAMILIES, CONNECTION_FAMILIES
+from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
+from brokers.embedded.http_api.resources import ROUTES
+from brokers.environment import VARIABLES, Environment
+from brokers.environment.variable import Section
+from brokers.framework.operations import OPERATION_TYPES
 from monitoring.prometheus import clusters, queues
 from monitoring.timeseries.metric import METRICS
 from mqconsole import cli

@@ -10,11 +10,11 @@ from urllib.parse import quote
 import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
 
-from brokers.engine import rabbitmq_conf, secret_files
-from brokers.engine.config import DEFAULT_AMQP_PORT, check_home_format
+from brokers.embedded.engine import rabbitmq_conf, secret_files
+from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, check_home_format
+from brokers.embedded.supervisor import private_files
 from brokers.environment import ConfigError, Environment
 from brokers.environment.variable import MailServer
-from brokers.supervisor import private_files
 from mqconsole import paths
 
 env = Environment(error=ImproperlyConfigured)
@@ -404,7 +404,7 @@ LOGGING = {
     "disable_existing_loggers": False,
     "formatters": {
         "line": {
-            "()": "brokers.engine.safe_log.LineFormatter",
+            "()": "brokers.embedded.engine.safe_log.LineFormatter",
             "format": "{asctime} {levelname} {name}: {message}",
             "style": "{",
         },

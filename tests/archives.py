@@ -6,7 +6,7 @@ import time
 from contextlib import closing
 
 from brokers.adapters.types import QueueKey
-from brokers.backups.archive.runner import archive_settings, enable, open_archiver
+from brokers.features.backups.archive.runner import archive_settings, enable, open_archiver
 from brokers.models import Cluster
 from tests.timeouts import until
 

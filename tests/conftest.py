@@ -20,7 +20,7 @@ from pika.connection import Parameters
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.harness import failures
 from tests.timeouts import WAIT_TIMEOUT_S
 

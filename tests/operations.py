@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from brokers.framework.operations import worker
 from brokers.models import Operation
-from brokers.operations import worker
 
 
 def run_until_finished(operation: Operation, seconds: float = 60.0) -> Operation:

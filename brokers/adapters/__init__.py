@@ -23,7 +23,7 @@ from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.rabbitmq.cluster import connect as connect_rabbitmq
 from brokers.adapters.unknown import UnknownCluster
-from brokers.engine import __version__
+from brokers.embedded.engine import __version__
 from brokers.utils.translatable import gettext as _
 
 VERSION: Final = __version__

@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.engine.control.definition_rows import Policy
-from brokers.engine.control.definitions import SECTIONS as SECTIONS
-from brokers.engine.control.definitions import Definitions as Definitions
-from brokers.engine.control.definitions import Item as Item
-from brokers.engine.control.definitions import Row as Row
-from brokers.engine.control.definitions import compare as compare
-from brokers.engine.control.definitions import definitions_of as definitions_of
-from brokers.engine.control.definitions import for_backup as for_backup
-from brokers.engine.control.definitions import is_section as is_section
-from brokers.engine.control.definitions import items_of as items_of
+from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definitions import SECTIONS as SECTIONS
+from brokers.embedded.engine.control.definitions import Definitions as Definitions
+from brokers.embedded.engine.control.definitions import Item as Item
+from brokers.embedded.engine.control.definitions import Row as Row
+from brokers.embedded.engine.control.definitions import compare as compare
+from brokers.embedded.engine.control.definitions import definitions_of as definitions_of
+from brokers.embedded.engine.control.definitions import for_backup as for_backup
+from brokers.embedded.engine.control.definitions import is_section as is_section
+from brokers.embedded.engine.control.definitions import items_of as items_of
 from brokers.utils.translatable import gettext as _
 
 MAX_LISTED_NAMES: Final = 8

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from brokers.engine.control.gate_rows import PAUSE_FIELD
-from brokers.engine.core.amqp.properties import decode_properties
-from brokers.engine.core.messages.blocks import (
+from brokers.embedded.engine.control.gate_rows import PAUSE_FIELD
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.messages.blocks import (
     BlockReader,
     MessageBlock,
     decode_entries,
     encode_entry,
     find_complete_entries,
 )
-from brokers.engine.core.queue.entries import (
+from brokers.embedded.engine.core.queue.entries import (
     MOVE,
     PUBLISH_KINDS,
     EntryMessages,
     extend_checksum,
     split_messages,
 )
-from brokers.engine.core.queue.gate_record import export_pause
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
+from brokers.embedded.engine.core.queue.gate_record import export_pause
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 
 __all__ = [
     "KIND_DATA",

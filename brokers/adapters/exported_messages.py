@@ -9,15 +9,15 @@ from typing import Any
 
 from msgspec import Struct
 
-from brokers.engine.control.message_codec import parse_payload, parse_properties
-from brokers.engine.control.protocol import ControlError, validate
-from brokers.engine.core.amqp.constants import MAX_MESSAGE_BYTES as MAX_MESSAGE_BYTES
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import HEADERS, check_header, encode_header, property_offset
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.amqp.table import decode_table
-from brokers.engine.core.amqp.table_edit import encode_edited_table
-from brokers.engine.core.queue.entries import message_prefix
+from brokers.embedded.engine.control.message_codec import parse_payload, parse_properties
+from brokers.embedded.engine.control.protocol import ControlError, validate
+from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES as MAX_MESSAGE_BYTES
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import HEADERS, check_header, encode_header, property_offset
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.amqp.table import decode_table
+from brokers.embedded.engine.core.amqp.table_edit import encode_edited_table
+from brokers.embedded.engine.core.queue.entries import message_prefix
 
 MAX_HEADER_BYTES = 128_000
 """A content header must fit in one frame of 128 KiB, together with the header that an import adds."""

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from brokers.adapters.types import Node, Queue
-from brokers.engine.core.metadata import placement
-from brokers.engine.core.metadata.placement import FaultDomain, tolerated_failures
+from brokers.embedded.engine.core.metadata import placement
+from brokers.embedded.engine.core.metadata.placement import FaultDomain, tolerated_failures
 
 MIN_FAULT_DOMAINS: Final = 3
 """The number of machines or zones needed to tolerate the loss of any one."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar
 
-from brokers.engine.control.listing import ALL as ALL
-from brokers.engine.control.listing import MAX_PAGE_SIZE as MAX_PAGE_SIZE
-from brokers.engine.control.listing import Listing as Listing
-from brokers.engine.control.listing import Query, select
-from brokers.engine.control.listing import all_rows as all_rows
-from brokers.engine.control.listing import search_matcher as search_matcher
+from brokers.embedded.engine.control.listing import ALL as ALL
+from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE as MAX_PAGE_SIZE
+from brokers.embedded.engine.control.listing import Listing as Listing
+from brokers.embedded.engine.control.listing import Query, select
+from brokers.embedded.engine.control.listing import all_rows as all_rows
+from brokers.embedded.engine.control.listing import search_matcher as search_matcher
 
 Row = TypeVar("Row")
 

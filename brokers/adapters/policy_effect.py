@@ -9,7 +9,7 @@ from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of, strictest
 from brokers.adapters.types import Queue
-from brokers.engine.core.queue.settings import Overflow, QueueSettings
+from brokers.embedded.engine.core.queue.settings import Overflow, QueueSettings
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from itertools import product
 
 from brokers.adapters.queue_behavior import as_model
 from brokers.adapters.types import Queue
-from brokers.engine.control.definition_rows import Policy
-from brokers.engine.core.metadata.policies import apply_to_kinds, merge_definitions
+from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.core.metadata.policies import apply_to_kinds, merge_definitions
 
 Definition = Mapping[str, object]
 

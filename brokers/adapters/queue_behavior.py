@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from brokers.adapters.types import Queue
-from brokers.engine.control.definition_rows import Policy
-from brokers.engine.core.metadata import policies as model
-from brokers.engine.core.queue.priorities import MAX_NORMAL_PRIORITY
-from brokers.engine.core.queue.settings import UNLIMITED, Overflow, QueueSettings, resolve_settings
+from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.core.metadata import policies as model
+from brokers.embedded.engine.core.queue.priorities import MAX_NORMAL_PRIORITY
+from brokers.embedded.engine.core.queue.settings import UNLIMITED, Overflow, QueueSettings, resolve_settings
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from typing import Any, Final, Literal
 
 from brokers.adapters.amqp.amqp10 import is_converted
 from brokers.adapters.amqp.client import SENDER_ROUTING_HEADERS, strip_foreign_user_id
-from brokers.engine.core.amqp.properties import decode_properties
-from brokers.engine.core.messages.dead_lettering import rewrite_header
-from brokers.engine.core.queue.deduplication import DEDUPLICATION_HEADER as HEADER
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as HEADER
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop, join_texts
 

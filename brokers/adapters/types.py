@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
 from brokers.adapters.health import Health
-from brokers.engine.control import rows
-from brokers.engine.control.gate_rows import DeliveryGate as DeliveryGate
-from brokers.engine.control.rows import LeaderChange as LeaderChange
-from brokers.engine.control.rows import Node as Node
-from brokers.engine.control.rows import Replica as Replica
-from brokers.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST
+from brokers.embedded.engine.control import rows
+from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
+from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
+from brokers.embedded.engine.control.rows import Node as Node
+from brokers.embedded.engine.control.rows import Replica as Replica
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST
 
 Capability = Literal[
     "transfer_leadership",

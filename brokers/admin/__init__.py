@@ -8,7 +8,7 @@ from django.contrib import admin
 from django.http import HttpRequest
 
 from brokers.admin import broker_users, message_schemas
-from brokers.clusters.forms import ClusterForm
+from brokers.features.clusters.forms import ClusterForm
 from brokers.models import Cluster, Event, Operation
 
 __all__ = ["ReadOnly", "ReadOnlyAdmin", "broker_users", "message_schemas"]

@@ -22,10 +22,10 @@ from django.utils.translation import gettext_lazy as lazy
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.administration import User
 from brokers.adapters.listing import search_matcher
+from brokers.framework.operations import OPERATION_TYPES, runner
+from brokers.framework.operations.base import Plan
+from brokers.framework.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
 from brokers.models import BrokerUser, Cluster, Operation
-from brokers.operations import OPERATION_TYPES, runner
-from brokers.operations.base import Plan
-from brokers.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
 from brokers.utils.authorization import MANAGE
 from brokers.utils.naming import NameConverter
 

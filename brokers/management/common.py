@@ -14,12 +14,12 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from brokers.adapters.errors import ClusterError
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
+from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.management.options import read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
-from brokers.operations import OPERATION_TYPES, runner, worker
-from brokers.operations.base import BackgroundOperation, OperationType, Plan
-from brokers.operations.parameters import P, parse_parameters
 
 DEFAULT_CLUSTER: Final = "local"
 PROGRESS_BAR_WIDTH: Final = 30

@@ -46,7 +46,7 @@ def run(home: Path, options: Mapping[str, Any]) -> int:
     """Run one of ``ACTIONS`` and return the exit status."""
     # Each action imports only its own modules, because probes run every few seconds.
     if options["action"] == "health":
-        from brokers.supervisor.health import Unhealthy, check_live, check_ready
+        from brokers.embedded.supervisor.health import Unhealthy, check_live, check_ready
 
         probe = options["probe"]
         try:
@@ -56,7 +56,7 @@ def run(home: Path, options: Mapping[str, Any]) -> int:
         except Unhealthy as error:
             return _fail(f"not {probe}: {error}")
     else:
-        from brokers.supervisor.stop_preparation import StillNeeded, prepare_stop
+        from brokers.embedded.supervisor.stop_preparation import StillNeeded, prepare_stop
 
         try:
             prepare_stop(home, options["timeout"], partial(print, flush=True))

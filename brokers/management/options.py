@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 from django.core.management.base import CommandError
 from pydantic.fields import FieldInfo
 
-from brokers.operations.parameters import Parameters
+from brokers.framework.operations.parameters import Parameters
 
 DEST_PREFIX: Final = "param_"
 """The argparse ``dest`` prefix that separates an operation's parameters from a command's own options."""

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from brokers.embedded.supervisor.home import HomeError
+from brokers.embedded.supervisor.supervisor import StartFailed
 from brokers.environment import ConfigError, env
-from brokers.supervisor.home import HomeError
-from brokers.supervisor.supervisor import StartFailed
 
 STARTUP_ERRORS: Final = (ConfigError, HomeError, StartFailed)
 

@@ -14,12 +14,12 @@ from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
 
 from brokers.adapters.types import Queue
-from brokers.live.colors import metric_color
+from brokers.features.moves.shovels import move_unsupported_reason
+from brokers.framework.live.colors import metric_color
+from brokers.framework.ui import client_snippets, navigation
+from brokers.framework.ui.base import can_open
+from brokers.framework.ui.labels import as_sentence
 from brokers.models import SavedView
-from brokers.moves.shovels import move_unsupported_reason
-from brokers.ui import client_snippets, navigation
-from brokers.ui.base import can_open
-from brokers.ui.labels import as_sentence
 from brokers.utils import naming
 from brokers.utils.authorization import Access, Resource
 from brokers.utils.installation import is_container

@@ -17,9 +17,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
 from brokers.adapters.types import Queue
-from brokers.live.state import Totals
-from brokers.ui.labels import STATUS_STYLES, StatusStyle
-from brokers.ui.message_display import decode_table_value
+from brokers.framework.live.state import Totals
+from brokers.framework.ui.labels import STATUS_STYLES, StatusStyle
+from brokers.framework.ui.message_display import decode_table_value
 from brokers.utils import naming
 from brokers.utils.formatting import (
     UNKNOWN,

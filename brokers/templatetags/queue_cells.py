@@ -16,10 +16,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.types import Queue
-from brokers.live.page import row_cache
+from brokers.framework.live.page import row_cache
+from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.templatetags.components import sparkline
 from brokers.templatetags.formatting import replicas, status, status_badge
-from brokers.ui.labels import CONSUMER_STATUSES
 from brokers.utils.formatting import UNKNOWN, abbreviate, duration, rate, size
 
 register = template.Library()

@@ -15,7 +15,7 @@ from django.utils.timezone import localtime
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from brokers.live.locale import Locale, find_time_zone
+from brokers.framework.live.locale import Locale, find_time_zone
 from monitoring.models.alerts import Severity
 from monitoring.notifications import payload
 

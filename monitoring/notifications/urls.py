@@ -2,7 +2,7 @@
 
 from django.urls import path
 
-from brokers.ui.base import view_for_page
+from brokers.framework.ui.base import view_for_page
 from monitoring.notifications.views import channels, deliveries, routes
 
 urlpatterns = [

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from brokers.adapters.types import Queue
-from brokers.http_api.prometheus.exposition import ExportedMetric
-from brokers.live.placement import fault_tolerance
-from brokers.live.state import State
+from brokers.embedded.http_api.prometheus.exposition import ExportedMetric
+from brokers.framework.live.placement import fault_tolerance
+from brokers.framework.live.state import State
 from monitoring.prometheus.queues import missing_replicas, oldest_age
 
 ClusterMetric = ExportedMetric[State]

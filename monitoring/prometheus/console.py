@@ -10,7 +10,7 @@ from django.db.models import Count, QuerySet
 from prometheus_client import ProcessCollector
 
 from brokers.adapters import VERSION
-from brokers.http_api.prometheus.exposition import CONSOLE_PREFIX, COUNTER, Exposition
+from brokers.embedded.http_api.prometheus.exposition import CONSOLE_PREFIX, COUNTER, Exposition
 from brokers.models import Cluster, Operation
 from monitoring import heartbeats
 from monitoring.models.alerts import Alert, Severity

@@ -16,12 +16,12 @@ from brokers.adapters.interfaces.clients import Channel, Connection
 from brokers.adapters.interfaces.topology import Exchange
 from brokers.adapters.listing import Listing, Query
 from brokers.adapters.types import Node, Queue, Replica
-from brokers.http_api.prometheus.exporter import OBJECT_FAMILIES, Exporter
-from brokers.http_api.prometheus.exposition import CONSOLE_PREFIX, Exposition, Labeled, Labels
-from brokers.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES
-from brokers.http_api.prometheus.queues import QUEUE_FAMILIES
-from brokers.live.state import State
-from brokers.live.watcher import get_state, restart_if_reconfigured
+from brokers.embedded.http_api.prometheus.exporter import OBJECT_FAMILIES, Exporter
+from brokers.embedded.http_api.prometheus.exposition import CONSOLE_PREFIX, Exposition, Labeled, Labels
+from brokers.embedded.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES
+from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
+from brokers.framework.live.state import State
+from brokers.framework.live.watcher import get_state, restart_if_reconfigured
 from brokers.models import Cluster
 from brokers.utils.name_pattern import matcher
 from monitoring.prometheus import console

@@ -8,7 +8,7 @@ from typing import Final
 
 from brokers.adapters.fault_domains import target_replica_count
 from brokers.adapters.types import Queue, Replica
-from brokers.http_api.prometheus.exposition import COUNTER, ExportedMetric, aggregate
+from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric, aggregate
 from monitoring.timeseries import live
 
 QueueMetric = ExportedMetric[Queue]

@@ -15,12 +15,12 @@ from django.utils.formats import date_format
 from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
-from brokers.clusters.views.overview import SuggestedAction
-from brokers.live.charts import Annotation, Chart
-from brokers.live.page import Page
-from brokers.live.problems import Problem, find_problems
-from brokers.live.state import State
-from brokers.live.table import PAGE_SIZE
+from brokers.features.clusters.views.overview import SuggestedAction
+from brokers.framework.live.charts import Annotation, Chart
+from brokers.framework.live.page import Page
+from brokers.framework.live.problems import Problem, find_problems
+from brokers.framework.live.state import State
+from brokers.framework.live.table import PAGE_SIZE
 from brokers.models import Cluster
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.evaluation import is_overdue

@@ -13,7 +13,7 @@ class Tier:
     step: int
     length: int
     retention_rule: str
-    """The name of the rule in ``brokers.retention.operations``."""
+    """The name of the rule in ``brokers.features.retention.operations``."""
 
     @property
     def slots(self) -> int:

@@ -2,7 +2,7 @@
 
 from django.urls import path
 
-from brokers.ui.base import view_for_page
+from brokers.framework.ui.base import view_for_page
 from monitoring.timeseries.views.data import SeriesCsvView, SeriesView, SubjectsView
 from monitoring.timeseries.views.events import EventsPage
 from monitoring.timeseries.views.explore import ExploreView

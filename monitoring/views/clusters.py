@@ -7,7 +7,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.views import View
 
-from brokers.live.watcher import get_state
+from brokers.framework.live.watcher import get_state
 from brokers.models import Cluster
 from brokers.utils.authorization import VIEW
 

@@ -7,8 +7,8 @@ from typing import Any, ClassVar
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 
-from brokers.ui.base import ClusterView
-from brokers.ui.operation_dialog import MAX_REASON_LENGTH, is_confirmation_typed
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.operation_dialog import MAX_REASON_LENGTH, is_confirmation_typed
 
 
 class DialogView(ClusterView):

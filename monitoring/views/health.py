@@ -12,7 +12,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.views.decorators.http import require_safe
 
 from brokers import adapters
-from brokers.live.watcher import get_state
+from brokers.framework.live.watcher import get_state
 from brokers.models import Cluster
 
 logger = logging.getLogger(__name__)

@@ -16,9 +16,9 @@ from channels.generic.websocket import AsyncWebsocketConsumer
 from django.core.exceptions import PermissionDenied
 from django.http import Http404
 
-from brokers.live.locale import Locale, locale_for_user
-from brokers.live.page import Page
-from brokers.ui.base import resolve_live_page
+from brokers.framework.live.locale import Locale, locale_for_user
+from brokers.framework.live.page import Page
+from brokers.framework.ui.base import resolve_live_page
 from monitoring.signals import GROUP
 from monitoring.websockets.guard import SIGNED_OUT, SocketAuthorization, guard, permission_fingerprints
 from monitoring.websockets.hub import Subscription, View, hub

@@ -18,10 +18,10 @@ from typing import Final
 from django.db import close_old_connections
 from django.db.models import Max
 
-from brokers.live.locale import Locale
-from brokers.live.page import Page, Renderer
-from brokers.live.state import Delta
-from brokers.live.watcher import get_watcher
+from brokers.framework.live.locale import Locale
+from brokers.framework.live.page import Page, Renderer
+from brokers.framework.live.state import Delta
+from brokers.framework.live.watcher import get_watcher
 from brokers.models import Event, Operation
 from brokers.utils.permission_scope import Scope
 from monitoring.models import Alert, Delivery, Notification

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.db import Error, connection
 from django.http.request import split_domain_port, validate_host
 
-from brokers.live.watcher import get_watcher
+from brokers.framework.live.watcher import get_watcher
 from brokers.models import Cluster
 
 logger = logging.getLogger(__name__)

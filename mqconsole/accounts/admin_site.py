@@ -12,7 +12,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 
-from brokers.ui.reauthentication import StepUpRequest
+from brokers.framework.ui.reauthentication import StepUpRequest
 from brokers.utils.authorization import MANAGE
 from mqconsole.accounts import reauthentication
 

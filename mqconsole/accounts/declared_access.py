@@ -10,7 +10,7 @@ from django.http import HttpRequest
 from django.urls import URLPattern, URLResolver
 from django.utils.deprecation import MiddlewareMixin
 
-from brokers.ui.base import ClusterView
+from brokers.framework.ui.base import ClusterView
 from brokers.utils.authorization import UNDECLARED, AccessDenied
 
 Route = TypeVar("Route", URLPattern, URLResolver)

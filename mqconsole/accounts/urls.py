@@ -4,7 +4,7 @@ from allauth.socialaccount.providers.openid_connect import views as sso
 from django.contrib.auth.views import LogoutView
 from django.urls import include, path
 
-from brokers.ui.base import view_for_page
+from brokers.framework.ui.base import view_for_page
 from mqconsole.accounts.declared_access import any_signed_in_user
 from mqconsole.accounts.single_sign_on import start_sign_in
 from mqconsole.accounts.views import all_tokens, login, profile, roles, tokens, users

@@ -17,8 +17,8 @@ from django.utils import timezone
 from ninja.security.http import HttpAuthBase
 from pydantic import BaseModel, ConfigDict, Field
 
+from brokers.framework.ui.base import authorized_cluster, page_requirements
 from brokers.models import Cluster
-from brokers.ui.base import authorized_cluster, page_requirements
 from mqconsole.accounts.client_ip import client_address, network_of
 from mqconsole.accounts.mfa import needs_second_factor_setup
 from mqconsole.accounts.models import ApiToken

@@ -15,8 +15,8 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.gzip import gzip_page
 
-from brokers.http_api.console.headers import OTHER_PROXY_HEADERS
-from brokers.http_api.prometheus.exposition import Exposition
+from brokers.embedded.http_api.console.headers import OTHER_PROXY_HEADERS
+from brokers.embedded.http_api.prometheus.exposition import Exposition
 from brokers.models import Cluster
 from brokers.utils.authorization import VIEW
 from monitoring.prometheus import endpoints

@@ -11,9 +11,8 @@ from ninja import Header, Query, Router, Status
 from pydantic import BaseModel, Field, create_model, model_validator
 
 from brokers.adapters.errors import RequestRejected
-from brokers.message_audit import record_message_access
-from brokers.models import Cluster, Operation
-from brokers.operations import (
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations import (
     OPERATION_TYPES,
     edited_queue,
     is_controllable,
@@ -22,9 +21,10 @@ from brokers.operations import (
     visible_operations,
     worker,
 )
-from brokers.operations.base import OperationType, Plan
-from brokers.operations.parameters import Parameters, RiskType, parse_parameters
-from brokers.ui.operation_dialog import MAX_RATE_PER_S, MAX_REASON_LENGTH
+from brokers.framework.operations.base import OperationType, Plan
+from brokers.framework.operations.parameters import Parameters, RiskType, parse_parameters
+from brokers.framework.ui.operation_dialog import MAX_RATE_PER_S, MAX_REASON_LENGTH
+from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken
 from mqconsole.api.base import (
     DEFAULT_PAGE_SIZE,

@@ -9,7 +9,7 @@ from typing import Final
 from ninja import Router, Status
 from pydantic import Field
 
-from brokers.messages import uploads
+from brokers.features.messages import uploads
 from mqconsole.api.base import ApiError, ApiRequest, ResponseSchema
 from mqconsole.api.operations import RUN_OPERATIONS
 

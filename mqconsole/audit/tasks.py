@@ -6,8 +6,8 @@ from typing import Any
 from celery import shared_task
 from django.conf import settings
 
-from brokers.supervisor import attach
-from brokers.supervisor.forced_recovery import (
+from brokers.embedded.supervisor import attach
+from brokers.embedded.supervisor.forced_recovery import (
     invitation_reports,
     recovery_reports,
     removal_reports,

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from brokers.engine.config import ConfigError, check_home_format
+from brokers.embedded.engine.config import ConfigError, check_home_format
 from brokers.environment import env
 from mqconsole import paths
 from mqconsole.container import process, volume
@@ -134,7 +134,7 @@ def _prepare_home(home: Path) -> None:
         return
     directory = process.temporary_dir(home)
     if directory.exists() and any(directory.iterdir()):
-        from brokers.supervisor.home import HomeLock  # Imported on demand, to keep PID 1 small.
+        from brokers.embedded.supervisor.home import HomeLock  # Imported on demand, to keep PID 1 small.
 
         if HomeLock.holder(home) is None:
             shutil.rmtree(directory)

@@ -7,9 +7,9 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from brokers.ctl.errors import ExitCode, failure
-from brokers.ctl.invocation import Invocation
-from brokers.ctl.registry import commands
+from brokers.embedded.ctl.errors import ExitCode, failure
+from brokers.embedded.ctl.invocation import Invocation
+from brokers.embedded.ctl.registry import commands
 from mqconsole import paths
 
 
@@ -21,7 +21,7 @@ def register_commands() -> None:
 
 def stop(cli: Invocation) -> None:
     """Stop this container's server, and wait until it has exited."""
-    from brokers.supervisor.home import HomeLock  # Imported on demand, to keep health checks fast.
+    from brokers.embedded.supervisor.home import HomeLock  # Imported on demand, to keep health checks fast.
 
     home = paths.data_dir()
     if cli.node not in cli.config.local_nodes:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from brokers.engine import json_log
-from brokers.engine.safe_log import escape_field as escape_field
+from brokers.embedded.engine import json_log
+from brokers.embedded.engine.safe_log import escape_field as escape_field
 from brokers.environment import env
 from brokers.utils.trace_context import operation_id, request_id
 

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind, Status, StatusCode
 
 from brokers.adapters import VERSION
-from brokers.operations.worker import TASK_NAME
+from brokers.framework.operations.worker import TASK_NAME
 from brokers.utils.trace_context import AttributeValue, Span
 from mqconsole.telemetry.logs import process_name
 

@@ -11,7 +11,7 @@ from django.utils.deprecation import MiddlewareMixin
 from django.utils.functional import SimpleLazyObject
 
 from brokers.adapters.embedded.logins import RemoteGuestCheck
-from brokers.live.locale import time_zone_from_cookies
+from brokers.framework.live.locale import time_zone_from_cookies
 from brokers.models import Cluster
 from brokers.utils.authorization import VIEW
 from mqconsole.ui import preferences

@@ -14,7 +14,7 @@ from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_POST
 
-from brokers.live.locale import TIME_ZONE_COOKIE, find_time_zone
+from brokers.framework.live.locale import TIME_ZONE_COOKIE, find_time_zone
 
 CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
     "theme": ("auto", "light", "dark"),

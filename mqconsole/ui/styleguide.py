@@ -12,9 +12,9 @@ from django.shortcuts import render
 from django.utils import timezone
 from django.views import View
 
-from brokers.live.table import TablePage
+from brokers.framework.live.table import TablePage
+from brokers.framework.ui import client_snippets
 from brokers.models import Cluster
-from brokers.ui import client_snippets
 from brokers.utils.authorization import MANAGE
 
 

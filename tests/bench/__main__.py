@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import rabbitmq, report, results, runner
 from tests.bench.cases import FEATURES, TABLE
 from tests.bench.workloads import Limits

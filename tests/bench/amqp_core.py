@@ -11,11 +11,11 @@ import sys
 from collections.abc import Callable, Sequence
 from time import perf_counter
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
 from tests.unit.engine.amqp.recording import Client, open_client, publish, route
 
 ROUNDS = 7

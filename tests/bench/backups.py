@@ -98,11 +98,11 @@ def time_copy(cluster: Cluster, folder: Path, total: int) -> Timing:
 
 def measure(cluster: Cluster, size: int, total: int, runs: int) -> dict[str, list[Timing]]:
     """Return the timings of all runs, by task."""
-    from brokers.backups import deletion, schedule
-    from brokers.backups.operations.restore import Restore
+    from brokers.features.backups import deletion, schedule
+    from brokers.features.backups.operations.restore import Restore
+    from brokers.framework.operations import runner, worker
     from brokers.models import Backup
     from brokers.models import Cluster as Row
-    from brokers.operations import runner, worker
 
     row = Row.objects.get(slug="local")
     timings: dict[str, list[Timing]] = {"cp + sync + sha256sum": [], "backup": [], "restore": []}

@@ -13,11 +13,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import ControlClient
-from brokers.engine.control.protocol import ControlError
-from brokers.supervisor.child import terminate_with_parent
-from brokers.supervisor.nodes import are_all_nodes_ready
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.nodes import are_all_nodes_ready
 from tests.bench import rabbitmq
 from tests.bench.deployments import Deployment, Node
 from tests.bench.results import MQCONSOLE

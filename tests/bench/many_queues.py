@@ -23,7 +23,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError
 from tests.bench.console_load import declare
 from tests.bench.processes import CpuUsage, resident_mb
 from tests.bench.rawclient import RawClient

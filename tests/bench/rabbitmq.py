@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import free_base_port, free_port
 from tests.timeouts import WAIT_TIMEOUT_S, until_ready
 

@@ -43,7 +43,7 @@ def main() -> None:
 
 def redrive(cluster: Cluster, count: int, size: int, suffix: str) -> float:
     """Return the messages per second of redriving a whole dead letter queue."""
-    from brokers.dead_letters.operations import Redrive
+    from brokers.features.dead_letters.operations import Redrive
 
     work, dead = f"work.{suffix}", f"dead.{suffix}"
     arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
@@ -61,7 +61,7 @@ def redrive(cluster: Cluster, count: int, size: int, suffix: str) -> float:
 
 def replay(cluster: Cluster, count: int, size: int, suffix: str) -> float:
     """Return the messages per second of replaying one queue into another."""
-    from brokers.messages.operations.replay import ReplayOperation
+    from brokers.features.messages.operations.replay import ReplayOperation
 
     fill(cluster, f"done.{suffix}", count, size, {})
     settle(cluster, f"done.{suffix}", count, reject=False)

@@ -10,8 +10,8 @@ import random
 import time
 from collections.abc import Callable
 
-from brokers.engine.core.routing.budget import WorkBudget
-from brokers.engine.core.routing.topic import TopicTrie
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.topic import TopicTrie
 
 REGIONS = [f"region{number}" for number in range(20)]
 KINDS = [f"kind{number}" for number in range(50)]

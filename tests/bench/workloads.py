@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from brokers.engine.core.amqp.table import encode_table
+from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.bench.deployments import Deployment
 from tests.bench.load import NS_PER_S, PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import RawClient, long, method, short

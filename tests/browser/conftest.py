@@ -19,7 +19,7 @@ from typing import Final
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.harness import Cluster, free_port
 from tests.prerequisites import skip_loudly
 from tests.strict_templates import MARKER
@@ -49,7 +49,7 @@ START_TIMEOUT_S: Final = WAIT_TIMEOUT_S
 FORK_SERVER_SCRIPT: Final = """
 import json, os, sys
 import django
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.child import terminate_with_parent
 django.setup()
 tie = terminate_with_parent()
 for line in sys.stdin:

@@ -44,8 +44,8 @@ VARIANTS: Final[dict[str, tuple[ViewportSize, Literal["dark", "light"], Sequence
 LAYOUT_TAGS: Final = re.compile(r"<(?:html|link|script|body|nav|header)\b[^>]*>")
 SETUP_SCRIPT: Final = (
     "from brokers.models import Cluster, Operation\n"
-    "from brokers.operations import worker\n"
-    "from brokers.backups import schedule\n"
+    "from brokers.framework.operations import worker\n"
+    "from brokers.features.backups import schedule\n"
     "cluster = Cluster.objects.get()\n"
     "schedule.start(cluster, reason='accessibility check')\n"
     "for one in Operation.objects.filter(state='confirmed'): worker.run_slice(one.pk, 60)\n"

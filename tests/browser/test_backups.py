@@ -10,7 +10,7 @@ from tests.browser.conftest import Console, sign_in
 from tests.cluster.clients import channel_on
 
 RUN_WORKER_SCRIPT = (
-    "from brokers.operations import worker\n"
+    "from brokers.framework.operations import worker\n"
     "for pk in worker.unclaimed_operations():\n"
     "    while worker.run_slice(pk): pass"
 )

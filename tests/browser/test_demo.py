@@ -13,10 +13,10 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import Page, expect
 
-from brokers.demo import shop
-from brokers.supervisor.child import PROJECT_ROOT
-from brokers.supervisor.home import HomeLock
-from brokers.ui.client_snippets import publish_snippets
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.home import HomeLock
+from brokers.features.demo import shop
+from brokers.framework.ui.client_snippets import publish_snippets
 from tests.browser.clicks import at_most_clicks
 from tests.cluster.stack import ADMIN, Stack
 from tests.timeouts import WAIT_TIMEOUT_S

@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 from playwright.sync_api import Page, expect
 
-from brokers.engine.config import NodeConfig
+from brokers.embedded.engine.config import NodeConfig
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess, is_listening
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready

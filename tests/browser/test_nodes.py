@@ -9,7 +9,7 @@ from tests.browser.traffic import declare
 
 RUN_WORKER_SCRIPT = (
     "from brokers.models import Operation\n"
-    "from brokers.operations import worker\n"
+    "from brokers.framework.operations import worker\n"
     "for operation in Operation.objects.filter(kind='drain', state='confirmed'):\n"
     "    worker.run_slice(operation.pk, 60)"
 )

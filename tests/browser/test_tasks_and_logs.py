@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pika
 from playwright.sync_api import Page, expect
 
-from brokers.supervisor.node_exits import ExitRecorder
+from brokers.embedded.supervisor.node_exits import ExitRecorder
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.celery_client import TRACE_ID, dead_letter_tasks

@@ -22,8 +22,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.protocol import ControlError
 from tests.cluster.chaos_links import Network
 from tests.cluster.chaos_traffic import ChaosTraffic
 from tests.cluster.harness import Cluster

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
-from brokers.engine.config import DEFAULT_AMQP_PORT, ClusterConfig
+from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, ClusterConfig
 from tests.bench.rawclient import RawClient
 from tests.cluster.chaos import Chaos, Heal, Outcome, main, no_op
 from tests.cluster.harness import Cluster, Control
@@ -31,7 +31,7 @@ READY_LINE = "the cluster is ready"
 RUN_NODES_SCRIPT = """
 import json, sys
 from pathlib import Path
-from brokers.supervisor.daemon import run_nodes
+from brokers.embedded.supervisor.daemon import run_nodes
 run_nodes(Path(sys.argv[1]), *json.loads(sys.argv[2]), print)
 """
 """Equivalent to ``manage.py cluster run``, without Django's seconds of startup time."""

@@ -16,12 +16,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session.deliveries import Deliveries
-from brokers.engine.core.session.link import QueueLink
-from brokers.engine.core.session.messages import Deliver
-from brokers.engine.node.__main__ import main
-from brokers.engine.node.queues import scrub
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session.deliveries import Deliveries
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.messages import Deliver
+from brokers.embedded.engine.node.__main__ import main
+from brokers.embedded.engine.node.queues import scrub
 
 POISON = b"no replica can apply this"
 LEADER_POISON = b"no leader on one node can deliver this"

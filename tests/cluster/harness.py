@@ -19,12 +19,12 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from brokers.engine.config import ClusterConfig, NodeConfig
-from brokers.engine.control.api import READ_TIMEOUT_S
-from brokers.engine.control.client import ControlClient
-from brokers.engine.control.protocol import ControlError
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
-from brokers.supervisor.nodes import are_all_nodes_ready, has_quorum
+from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.control.api import READ_TIMEOUT_S
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.embedded.supervisor.nodes import are_all_nodes_ready, has_quorum
 from tests.bench.rawclient import RawClient
 from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout
 
@@ -64,7 +64,7 @@ class Control(ControlClient):
 class Cluster:
     """A cluster of node processes under ``home``; use it as a context manager."""
 
-    program: tuple[str, ...] = ("-m", "brokers.engine.node")
+    program: tuple[str, ...] = ("-m", "brokers.embedded.engine.node")
     """The Python arguments that start a node."""
     poll_interval_s = 0.05
     """The polling interval of ``wait_for``."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.network import Switch, mac_address
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S

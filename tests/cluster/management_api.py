@@ -11,10 +11,10 @@ from contextlib import contextmanager
 import httpx
 import uvicorn
 
-from brokers.http_api.asgi import ManagementApp
-from brokers.http_api.gateway import Gateway
-from brokers.supervisor import http_api
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.http_api.asgi import ManagementApp
+from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.supervisor import http_api
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 

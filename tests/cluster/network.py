@@ -19,7 +19,7 @@ from multiprocessing import get_context
 from multiprocessing.sharedctypes import RawArray
 from typing import Final
 
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.child import terminate_with_parent
 
 _TUNSETIFF: Final = 0x400454CA
 _TAP, _NO_HEADER = 0x0002, 0x1000

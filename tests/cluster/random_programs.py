@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError
 from tests.bench.rawclient import RawClient, frame, method
 from tests.cluster.harness import Cluster
 from tests.timeouts import ReadinessTimeout

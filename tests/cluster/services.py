@@ -14,8 +14,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from brokers.engine.processes import running_nodes
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.harness import free_base_port, remove_home
 from tests.timeouts import WAIT_TIMEOUT_S
 

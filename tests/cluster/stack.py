@@ -20,9 +20,9 @@ from http.cookiejar import CookieJar
 from pathlib import Path
 from typing import Any, Final
 
-from brokers.engine.processes import running_nodes
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.models import Operation
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.harness import Cluster, free_base_port, free_port, remove_home
 from tests.cluster.services import pause_process_group
 from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout

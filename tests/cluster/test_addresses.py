@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import ControlClient
-from brokers.supervisor import console_host
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.supervisor import console_host
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.test_machines import DRAIN_SCRIPT, PUBLISH_SCRIPT, run, wait_for_nodes
 from tests.timeouts import until

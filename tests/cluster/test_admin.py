@@ -9,7 +9,7 @@ from typing import Any
 import pika
 import pytest
 
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError
 from tests.cluster.clients import channel_on, connect, count, get, wait_until_closed
 from tests.cluster.harness import Cluster
 

@@ -19,12 +19,12 @@ from django.utils import timezone
 
 from brokers import adapters
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.backups import schedule
-from brokers.backups.operations.verify import VerifyBackup, VerifyParameters
+from brokers.features.backups import schedule
+from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import Plan
 from brokers.models import Backup, BackupSchedule
 from brokers.models import Cluster as ClusterRow
-from brokers.operations import runner, worker
-from brokers.operations.base import Plan
 from monitoring.models import Alert, Channel, Route, Rule
 from monitoring.notifications import actions
 from tests.cluster.clients import channel_on

@@ -18,23 +18,23 @@ from django.conf import settings
 from django.core.management import call_command
 from django.utils import timezone
 
-from brokers.backups import schedule
-from brokers.backups.archive import writer
-from brokers.backups.archive.recovery import ArchiveReader as ArchivedLogs
-from brokers.backups.archive.runner import archive_settings, enable, open_archiver
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.archive.writer import Archiver, ArchiveStatus
-from brokers.backups.keys import Keys
-from brokers.backups.operations.backup import Recovery
-from brokers.backups.operations.restore import Restore
-from brokers.backups.operations.restore_queue import RestoreQueue
-from brokers.backups.reader import BackupReader as Reader
-from brokers.backups.store import Store
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.features.backups import schedule
+from brokers.features.backups.archive import writer
+from brokers.features.backups.archive.recovery import ArchiveReader as ArchivedLogs
+from brokers.features.backups.archive.runner import archive_settings, enable, open_archiver
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.writer import Archiver, ArchiveStatus
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.operations.backup import Recovery
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.operations.restore_queue import RestoreQueue
+from brokers.features.backups.reader import BackupReader as Reader
+from brokers.features.backups.store import Store
+from brokers.framework.operations import runner
 from brokers.management.common import run_operation
 from brokers.models import Archive, Backup, Operation
 from brokers.models import Cluster as Row
-from brokers.operations import runner
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.archives import archive_and_delete
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster

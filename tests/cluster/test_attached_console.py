@@ -23,14 +23,14 @@ from celery import Celery
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import ClusterError
-from brokers.engine import machine_keys
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control import auth
-from brokers.engine.control.client import ControlClient, client_tls, endpoints_of
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.supervisor import amqp_tunnel, task_broker
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control import auth
+from brokers.embedded.engine.control.client import ControlClient, client_tls, endpoints_of
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.supervisor import amqp_tunnel, task_broker
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.machines import Machines, require_namespaces
 from tests.cluster.stack import ADMIN, WebSession
 from tests.prerequisites import skip_loudly

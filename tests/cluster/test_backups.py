@@ -13,15 +13,15 @@ import pika
 import pytest
 
 from brokers.adapters.embedded.scratch import scratch_cluster
-from brokers.backups import parts, schedule, writer
-from brokers.backups.operations.backup import BackUp
-from brokers.backups.operations.restore import Restore
-from brokers.backups.operations.verify import VerifyBackup, VerifyParameters
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.features.backups import parts, schedule, writer
+from brokers.features.backups.operations.backup import BackUp
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import Plan
 from brokers.models import Backup, Operation
 from brokers.models import Cluster as Row
-from brokers.operations import runner, worker
-from brokers.operations.base import Plan
-from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_to_success

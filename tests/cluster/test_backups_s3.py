@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from brokers.backups import remote, schedule
-from brokers.backups.errors import BackupError, StoreUnavailable
-from brokers.backups.operations.verify import VerifyBackup
-from brokers.backups.store import Store
+from brokers.features.backups import remote, schedule
+from brokers.features.backups.errors import BackupError, StoreUnavailable
+from brokers.features.backups.operations.verify import VerifyBackup
+from brokers.features.backups.store import Store
+from brokers.framework.operations import runner, worker
 from brokers.models import Backup, BackupSchedule
 from brokers.models import Cluster as Row
-from brokers.operations import runner, worker
 from tests.cluster.harness import Cluster
 from tests.cluster.s3 import BUCKET, KEYS, FlakyProxy, s3_store
 from tests.cluster.test_backups import back_up, drain, fill, restore

@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 from celery import chord, group
 
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 

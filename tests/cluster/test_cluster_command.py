@@ -17,12 +17,12 @@ import httpx
 import pika
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import ControlClient
-from brokers.engine.processes import running_nodes
-from brokers.supervisor.background import start_in_background, stop_in_background
-from brokers.supervisor.child import PROJECT_ROOT
-from brokers.supervisor.home import HomeLock
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor.background import start_in_background, stop_in_background
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.home import HomeLock
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from brokers.engine.config import ClusterConfig
+from brokers.embedded.engine.config import ClusterConfig
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S

@@ -11,11 +11,11 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from brokers.engine.control.api import COMMANDS
-from brokers.engine.control.definitions import SECTIONS
-from brokers.engine.control.protocol import UNKNOWN_METHOD, ControlError
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.control.api import COMMANDS
+from brokers.embedded.engine.control.definitions import SECTIONS
+from brokers.embedded.engine.control.protocol import UNKNOWN_METHOD, ControlError
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from tests.cluster.clients import channel_on, connect
 from tests.cluster.harness import Cluster
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.raft.types import Membership
-from brokers.engine.node_process import Node
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.raft.types import Membership
+from brokers.embedded.engine.node_process import Node
 from tests.bench.rawclient import RawClient
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster, free_base_port

@@ -10,8 +10,8 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.types import Node
-from brokers.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES, queue_type_metrics
-from brokers.http_api.prometheus.queues import QUEUE_FAMILIES
+from brokers.embedded.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES, queue_type_metrics
+from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
 from monitoring.prometheus.queues import EXTRA_METRICS as OUR_QUEUES
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from brokers.access.operations import find_vhost
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
-from brokers.demo import operations as demo_operations
-from brokers.demo import shop, traffic
+from brokers.features.access.operations import find_vhost
+from brokers.features.demo import operations as demo_operations
+from brokers.features.demo import shop, traffic
+from brokers.framework.operations import worker
 from brokers.models import Backup, Demo, Operation
 from brokers.models import Cluster as ClusterRow
-from brokers.operations import worker
 from monitoring.timeseries import backups
 from tests.cluster.harness import Cluster
 from tests.timeouts import until

@@ -14,11 +14,11 @@ import pytest
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.embedded.processes import node_name, signal_node
 from brokers.adapters.errors import RequestRejected
-from brokers.drills import stages
-from brokers.drills.operations import Drill
-from brokers.drills.probes import Probes
-from brokers.drills.stages import Fault, undo
-from brokers.operations.base import Job
+from brokers.features.drills import stages
+from brokers.features.drills.operations import Drill
+from brokers.features.drills.probes import Probes
+from brokers.features.drills.stages import Fault, undo
+from brokers.framework.operations.base import Job
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S

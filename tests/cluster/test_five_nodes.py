@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from django.core.management import call_command
 
-from brokers.backups import schedule
-from brokers.backups.operations.verify import VerifyBackup
+from brokers.features.backups import schedule
+from brokers.features.backups.operations.verify import VerifyBackup
+from brokers.framework.operations import runner
 from brokers.models import Cluster as Row
 from brokers.models import Operation
-from brokers.operations import runner
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_until_finished

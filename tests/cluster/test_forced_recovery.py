@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.api import Survivor
-from brokers.engine.node.cluster.snapshots import METADATA_SNAPSHOT_ENTRIES
-from brokers.supervisor.forced_recovery import new_report, recover
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.api import Survivor
+from brokers.embedded.engine.node.cluster.snapshots import METADATA_SNAPSHOT_ENTRIES
+from brokers.embedded.supervisor.forced_recovery import new_report, recover
 from mqconsole.audit.models import Event
 from mqconsole.audit.tasks import MACHINE_INVITED_EVENT, MACHINES_LOST_EVENT, export_audit_head
 from tests.cluster.clients import channel_on

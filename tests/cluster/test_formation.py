@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.api import Survivor
-from brokers.engine.control.client import ControlClient, Endpoint, client_tls
-from brokers.engine.control.protocol import ControlError
-from brokers.supervisor.child import PROJECT_ROOT, terminate_with_parent
-from brokers.supervisor.health import Unhealthy, check_live, check_ready
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.api import Survivor
+from brokers.embedded.engine.control.client import ControlClient, Endpoint, client_tls
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.embedded.supervisor.health import Unhealthy, check_live, check_ready
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.test_machines import DRAIN_SCRIPT, PUBLISH_SCRIPT, run
 from tests.timeouts import WAIT_TIMEOUT_S, until

@@ -7,8 +7,8 @@ from typing import Any
 import pika
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.management.tails import MAX_TAILS
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.management.tails import MAX_TAILS
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 

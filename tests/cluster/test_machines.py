@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.forced_recovery import invitation_reports
+from brokers.embedded.supervisor.forced_recovery import invitation_reports
 from tests.cluster.machines import INVITATION_PREFIX, Machine, Machines, require_namespaces
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
@@ -32,8 +32,8 @@ while (delivery := channel.basic_get("orders", auto_ack=True))[0] is not None:
 WAIT_FOR_STATES_SCRIPT = """
 import json, sys, time
 from pathlib import Path
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import ControlClient
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.client import ControlClient
 control = ControlClient.from_config(ClusterConfig.load(Path(sys.argv[1])))
 wanted = json.loads(sys.argv[2])
 while {node["amqp"]: node["state"] for node in control.call("snapshot")["nodes"]} != wanted:

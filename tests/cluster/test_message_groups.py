@@ -9,7 +9,7 @@ import sys
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on, get
 from tests.cluster.harness import Cluster
 from tests.cluster.test_queue_limits import declare, kill_leader

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import ClusterUnavailable
-from brokers.engine.control.log_rows import LogQuery, NodeLog
-from brokers.engine.processes import running_nodes
+from brokers.embedded.engine.control.log_rows import LogQuery, NodeLog
+from brokers.embedded.engine.processes import running_nodes
 from tests.cluster.machines import Machines, require_namespaces
 from tests.timeouts import until
 

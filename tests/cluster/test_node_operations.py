@@ -16,10 +16,10 @@ import pytest
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.engine.config import ClusterConfig
-from brokers.engine.processes import running_nodes
-from brokers.operations import OPERATION_TYPES
-from brokers.supervisor.background import start_in_background, stop_in_background
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor.background import start_in_background, stop_in_background
+from brokers.framework.operations import OPERATION_TYPES
 from tests.browser.traffic import Publisher, declare, drain
 from tests.cluster.harness import Control, free_base_port, remove_home
 from tests.timeouts import WAIT_TIMEOUT_S

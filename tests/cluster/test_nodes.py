@@ -10,8 +10,8 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.engine.control.api import TransferLeadership
-from brokers.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
+from brokers.embedded.engine.control.api import TransferLeadership
+from brokers.embedded.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
 from tests.cluster.clients import channel_on, connect, count, wait_until_closed
 from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic

@@ -9,7 +9,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import ChannelClosedByBroker
 
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
 

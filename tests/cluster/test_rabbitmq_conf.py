@@ -11,10 +11,10 @@ from pathlib import Path
 import pika
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
-from brokers.engine.core.amqp.frames import FRAME, method_frame
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.frames import FRAME, method_frame
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.test_tls import Authority
 from tests.timeouts import WAIT_TIMEOUT_S

@@ -17,10 +17,10 @@ from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.interfaces.topology import Policy
-from brokers.dead_letters.operations import Redrive, RedriveParameters, resolve_selection
-from brokers.engine.control.protocol import ControlError
-from brokers.messages.operations.replay import ReplayOperation
-from brokers.operations.base import Job
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.features.dead_letters.operations import Redrive, RedriveParameters, resolve_selection
+from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.framework.operations.base import Job
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S

@@ -11,9 +11,9 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.engine.control.protocol import ControlError
-from brokers.messages.operations.replay import ReplayOperation
-from brokers.operations.base import Job
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.framework.operations.base import Job
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 

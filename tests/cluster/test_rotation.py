@@ -17,14 +17,14 @@ import pika
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control import api
-from brokers.engine.control.client import ControlClient, endpoints_of, watch
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.engine.credentials import Credential
-from brokers.supervisor.child import PROJECT_ROOT
-from brokers.supervisor.rotation import RotationFailed, Rotator, rotate
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import ControlClient, endpoints_of, watch
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.credentials import Credential
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.rotation import RotationFailed, Rotator, rotate
 from tests.cluster.harness import Cluster, Control, free_base_port, free_port
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.stack import RunProcess

@@ -12,10 +12,10 @@ from pathlib import Path
 import httpx
 import pika
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import ControlClient
-from brokers.engine.processes import running_nodes
-from brokers.supervisor.home import HomeLock
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor.home import HomeLock
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess
 from tests.timeouts import WAIT_TIMEOUT_S, until

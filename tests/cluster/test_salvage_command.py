@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pika
 
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.management.commands.cluster import EXIT_DATA_LOSS
-from brokers.supervisor.child import PROJECT_ROOT
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S, until
 

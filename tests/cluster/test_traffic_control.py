@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.control.rows import Queue
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Queue
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.clients import channel_on, count, get
 from tests.cluster.harness import Cluster
 from tests.cluster.test_queue_limits import declare, kill_leader, publish_accepted

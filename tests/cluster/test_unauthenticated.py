@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from select import POLLRDHUP, poll
 
-from brokers.engine.core.amqp import methods
-from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
-from brokers.engine.core.amqp.frames import HEARTBEAT, method_frame
+from brokers.embedded.engine.core.amqp import methods
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 

@@ -12,10 +12,10 @@ import pytest
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.types import ClusterUpdate
-from brokers.engine import __version__
-from brokers.nodes.operations import upgrade
-from brokers.operations.base import Job
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.engine import __version__
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.features.nodes.operations import upgrade
+from brokers.framework.operations.base import Job
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
@@ -69,7 +69,7 @@ def next_release(tmp_path: Path) -> Path:
         ("__init__.py", '__version__ = "next"'),
         ("cluster_format.py", "NEWEST_FORMAT += 1"),
     ):
-        with (folder / "brokers" / "engine" / name).open("a") as module:
+        with (folder / "brokers" / "embedded" / "engine" / name).open("a") as module:
             module.write(f"{line}\n")
     return folder
 

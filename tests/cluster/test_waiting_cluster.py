@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from brokers.engine.config import ClusterConfig
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.management.commands.cluster import EXIT_DATA_LOSS, EXIT_NO_MAJORITY
 from tests.cluster.harness import Cluster
 from tests.cluster.test_cluster_command import ClusterCommand

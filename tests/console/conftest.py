@@ -12,9 +12,9 @@ from django.test import Client
 from django.utils import timezone, translation
 
 from brokers import adapters
-from brokers.backups import schedule
-from brokers.live import watcher
-from brokers.live.query_cache import query_cache
+from brokers.features.backups import schedule
+from brokers.framework.live import watcher
+from brokers.framework.live.query_cache import query_cache
 from brokers.models import Backup, Cluster
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster, queue

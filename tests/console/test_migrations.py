@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.backups.errors import BackupError
+from brokers.features.backups.errors import BackupError
 from brokers.utils.encrypted_fields import decrypt, encrypt
 from mqconsole import pre_release_database
 from mqconsole.accounts.models import ProviderGrant

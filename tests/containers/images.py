@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from brokers.engine import __version__
+from brokers.embedded.engine import __version__
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.podman import Argument, Podman, execute
 from tests.prerequisites import require_program

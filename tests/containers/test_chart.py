@@ -9,7 +9,7 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from brokers.engine import RELEASE
+from brokers.embedded.engine import RELEASE
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.compose import require_tool
 from tests.containers.kubernetes.control_plane import ControlPlane

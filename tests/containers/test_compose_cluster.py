@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 import requests
 
-from brokers.engine import RELEASE
+from brokers.embedded.engine import RELEASE
 from mqconsole.paths import SOURCE_ROOT
 from tests.cluster.machines import inside_namespace
 from tests.containers.compose import Compose
@@ -30,7 +30,7 @@ NEXT_RELEASE: Final = "99.0.0"
 UPGRADE: Final = f"""
 USER 0
 RUN cd /usr/local/lib/python3*/site-packages \\
-    && sed -i '/^RELEASE/s/{RELEASE}/{NEXT_RELEASE}/' brokers/engine/__init__.py
+    && sed -i '/^RELEASE/s/{RELEASE}/{NEXT_RELEASE}/' brokers/embedded/engine/__init__.py
 USER 999:999
 """
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import pytest
 
-from brokers.engine import RELEASE, __version__
+from brokers.embedded.engine import RELEASE, __version__
 from mqconsole.paths import SOURCE_ROOT
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.containers import images

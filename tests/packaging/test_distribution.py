@@ -17,8 +17,8 @@ from zipfile import ZipFile
 import pika
 import pytest
 
-from brokers.engine import RELEASE
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.engine import RELEASE
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import ADMIN, RunProcess, WebSession
 from tests.prerequisites import skip_loudly

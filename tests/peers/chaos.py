@@ -25,10 +25,10 @@ from brokers import adapters
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.interfaces.histories import HistoryLimits
+from brokers.features.moves import shovels
+from brokers.features.moves.planning import MOVE_PREFIX
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.models import Cluster, Operation
-from brokers.moves import shovels
-from brokers.moves.planning import MOVE_PREFIX
-from brokers.operations import OPERATION_TYPES, runner, worker
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.peers.clients import require_rabbitmq
 from tests.peers.operation_runner import VHOST, Trial

@@ -14,8 +14,8 @@ from brokers import adapters
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Policy
-from brokers.engine.config import ClusterConfig
-from brokers.supervisor.background import start_in_background, stop_in_background
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.supervisor.background import start_in_background, stop_in_background
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.cluster.harness import free_base_port, remove_home
@@ -49,13 +49,13 @@ def _extend_timeouts() -> Iterator[None]:
             "adapters.rabbitmq.management.REQUEST_TIMEOUT_S",
             "adapters.rabbitmq.connection_test.REQUEST_TIMEOUT_S",
             "adapters.rabbitmq.commands.COMMAND_TIMEOUT_S",
-            "drills.stages.RECOVERY_TIMEOUT_S",
+            "features.drills.stages.RECOVERY_TIMEOUT_S",
             # A plan that has not inspected all messages in time asks the user to accept a risk.
-            "moves.inspection.PLAN_TIMEOUT_S",
+            "features.moves.inspection.PLAN_TIMEOUT_S",
             "adapters.embedded.retained.INSPECTION_TIMEOUT_S",
             "adapters.rabbitmq.retained.INSPECTION_TIMEOUT_S",
-            "backups.operations.restore_alterations.INSPECTION_TIMEOUT_S",
-            "dead_letters.operations.INSPECTION_TIMEOUT_S",
+            "features.backups.operations.restore_alterations.INSPECTION_TIMEOUT_S",
+            "features.dead_letters.operations.INSPECTION_TIMEOUT_S",
         ):
             patched.setattr(f"brokers.{limit}", WAIT_TIMEOUT_S)
         yield

@@ -13,10 +13,10 @@ from pika.adapters.blocking_connection import BlockingChannel
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.interfaces.topology import Arguments, Binding, Exchange
+from brokers.framework.operations import OPERATION_TYPES, runner
+from brokers.framework.operations.parameters import parse_parameters
 from brokers.management.common import run_operation
 from brokers.models import Cluster, Operation
-from brokers.operations import OPERATION_TYPES, runner
-from brokers.operations.parameters import parse_parameters
 from tests.timeouts import until
 
 VHOST: Final = "operations"

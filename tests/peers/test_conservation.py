@@ -23,15 +23,15 @@ from hypothesis import strategies as st
 from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import Policy
-from brokers.dead_letters import operations as dead_letter_operations
-from brokers.messages.operations import replay
-from brokers.messages.operations.export import export_path
-from brokers.messages.uploads import store_upload
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.features.messages.operations import replay
+from brokers.features.messages.operations.export import export_path
+from brokers.features.messages.uploads import store_upload
+from brokers.features.moves import shovels
+from brokers.features.moves.operations import to_quorum
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.conservation import MessageTransfer
 from brokers.models import Cluster, Operation
-from brokers.moves import shovels
-from brokers.moves.operations import to_quorum
-from brokers.operations import OPERATION_TYPES, runner, worker
-from brokers.operations.conservation import MessageTransfer
 from tests.archives import archive_and_delete
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes

@@ -10,9 +10,9 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.topology import Overflow, Policy
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.types import Queue
-from brokers.moves.planning import planned_queue
-from brokers.operations import OPERATION_TYPES, conservation, runner, worker
-from brokers.operations.risks import types_of
+from brokers.features.moves.planning import planned_queue
+from brokers.framework.operations import OPERATION_TYPES, conservation, runner, worker
+from brokers.framework.operations.risks import types_of
 from tests.operations import run_to_success, run_until_finished
 from tests.peers import test_move_safety
 from tests.peers.amqp10 import amqp10_connection
@@ -126,7 +126,7 @@ def test_a_loss_that_the_preflight_misses_is_reported(
     shop: Broker, embedded: Broker, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(conservation, "_length_risk", lambda transfer: "")
-    monkeypatch.setattr("brokers.moves.execution.free_capacity", lambda transfer: None)
+    monkeypatch.setattr("brokers.features.moves.execution.free_capacity", lambda transfer: None)
     policy = Policy(shop.vhost, "cap", rf"^{QUEUE}\z", "quorum_queues", 0, LIMIT)
     shop.row.adapter().administration().set_policy(policy)
     if kind == "redrive":

@@ -13,9 +13,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 from brokers import tasks
 from brokers.adapters.interfaces.retained import HistoryNotEnabled, OutcomeFilter
 from brokers.adapters.rabbitmq import replay as rabbitmq_replay
-from brokers.messages.operations.replay import KeepHistory, ReplayOperation
+from brokers.features.messages.operations.replay import KeepHistory, ReplayOperation
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
-from brokers.operations import runner, worker
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success
 from tests.peers.clients import ONE_RELEASE

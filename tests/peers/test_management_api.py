@@ -17,8 +17,8 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from brokers.http_api.resources import ROUTES
-from brokers.http_api.routing import Route, find_routes, split_path
+from brokers.embedded.http_api.resources import ROUTES
+from brokers.embedded.http_api.routing import Route, find_routes, split_path
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.cluster.harness import Cluster
 from tests.cluster.management_api import running_api

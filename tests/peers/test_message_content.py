@@ -17,10 +17,10 @@ from django.test import Client
 
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.adapters.interfaces.retained import OutcomeFilter
-from brokers.dead_letters import operations as dead_letter_operations
-from brokers.engine.core.messages.searchable_body import MAX_DECODED_BYTES
+from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.framework.operations import OPERATION_TYPES, worker
 from brokers.models import Cluster
-from brokers.operations import OPERATION_TYPES, worker
 from mqconsole.accounts.models import User
 from tests.bench.rabbitmq import REFERENCE
 from tests.peers.operation_runner import Trial

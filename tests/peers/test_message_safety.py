@@ -22,11 +22,11 @@ from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelect
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
-from brokers.dead_letters import operations as dead_letter_operations
-from brokers.messages.operations import export, replay
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.features.messages.operations import export, replay
+from brokers.framework.operations import OPERATION_TYPES, destinations, runner, worker
+from brokers.framework.operations.base import BackgroundOperation, Plan
 from brokers.models import Operation
-from brokers.operations import OPERATION_TYPES, destinations, runner, worker
-from brokers.operations.base import BackgroundOperation, Plan
 from mqconsole.accounts.models import User
 from tests.bench.rabbitmq import RabbitCluster
 from tests.console.dialogs import confirm

@@ -18,11 +18,11 @@ from django.utils import timezone
 from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.adapters.interfaces.topology import Policy
+from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.operations.move import MoveQueue, MoveVHost
+from brokers.features.moves.planning import MOVE_PREFIX
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
-from brokers.moves import shovels as move_shovels
-from brokers.moves.operations.move import MoveQueue, MoveVHost
-from brokers.moves.planning import MOVE_PREFIX
-from brokers.operations import runner, worker
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_until_finished

@@ -20,12 +20,12 @@ from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
+from brokers.features.moves import shovels
+from brokers.features.moves.operations import to_quorum
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import Plan
+from brokers.framework.operations.risks import types_of
 from brokers.models import Cluster, Operation
-from brokers.moves import shovels
-from brokers.moves.operations import to_quorum
-from brokers.operations import OPERATION_TYPES, runner, worker
-from brokers.operations.base import Plan
-from brokers.operations.risks import types_of
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_to_success, run_until_finished

@@ -23,23 +23,23 @@ from pika.exceptions import (
 )
 
 from brokers import adapters
-from brokers.access.operations import find_vhost
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.administration import Permission, TopicPermission
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import Exchange, Policy
 from brokers.adapters.types import Queue
-from brokers.backups.archive.runner import archive_settings, enable, open_archiver
-from brokers.backups.operations.scheduling import current_schedule
-from brokers.dead_letters import operations as dead_letter_operations
-from brokers.demo import shop, traffic
-from brokers.engine.config import ClusterConfig
-from brokers.messages.operations import export
-from brokers.messages.uploads import store_upload
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.features.access.operations import find_vhost
+from brokers.features.backups.archive.runner import archive_settings, enable, open_archiver
+from brokers.features.backups.operations.scheduling import current_schedule
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.features.demo import shop, traffic
+from brokers.features.messages.operations import export
+from brokers.features.messages.uploads import store_upload
+from brokers.features.moves import shovels
+from brokers.features.retention.operations import retention_period
+from brokers.framework.operations import OPERATION_TYPES
 from brokers.models import Backup, Cluster
-from brokers.moves import shovels
-from brokers.operations import OPERATION_TYPES
-from brokers.retention.operations import retention_period
 from tests.archives import archive_and_delete
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.peers.operation_runner import COUNT, VHOST, Trial

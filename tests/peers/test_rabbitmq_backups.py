@@ -9,10 +9,10 @@ import pytest
 
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
-from brokers.backups import schedule
-from brokers.backups.operations.restore import Restore
+from brokers.features.backups import schedule
+from brokers.features.backups.operations.restore import Restore
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster
-from brokers.operations import runner, worker
 from tests.operations import run_to_success
 
 

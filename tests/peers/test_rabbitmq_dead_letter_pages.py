@@ -12,10 +12,10 @@ from django.test import Client
 
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.interfaces.topology import Policy
-from brokers.dead_letters import operations as dead_letter_operations
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.features.topology.views.pages import parse_headers
+from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
-from brokers.topology.views.pages import parse_headers
 from mqconsole.accounts.models import User
 from tests.console.dialogs import confirm
 from tests.operations import run_to_success

@@ -23,7 +23,7 @@ from brokers.adapters.health import Partition
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.management import Management
-from brokers.live import watcher
+from brokers.framework.live import watcher
 from brokers.models import Cluster
 from mqconsole.accounts.models import User
 from tests.bench.rabbitmq import RabbitCluster, Release

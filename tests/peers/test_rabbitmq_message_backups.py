@@ -12,11 +12,11 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.rabbitmq import content
-from brokers.backups import schedule, writer
-from brokers.backups.operations.restore import Restore
-from brokers.messages.operations.replay import KeepHistory
+from brokers.features.backups import schedule, writer
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.messages.operations.replay import KeepHistory
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster
-from brokers.operations import runner, worker
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success
 from tests.timeouts import until

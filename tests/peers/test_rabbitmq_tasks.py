@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
-from brokers.engine.control.celery_tasks import parse_task
+from brokers.embedded.engine.control.celery_tasks import parse_task
 from tests.bench.rabbitmq import RabbitCluster
 from tests.celery_client import dead_letter_tasks
 from tests.peers.clients import ONE_RELEASE

@@ -12,11 +12,11 @@ import pytest
 
 from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.interfaces.topology import Policy
+from brokers.features.moves import shovels
+from brokers.features.moves.operations.move import MoveVHost
+from brokers.features.moves.planning import move_refusal
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster
-from brokers.moves import shovels
-from brokers.moves.operations.move import MoveVHost
-from brokers.moves.planning import move_refusal
-from brokers.operations import runner, worker
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.operations import run_to_success
 from tests.timeouts import until

@@ -18,15 +18,15 @@ from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.rabbitmq import retained
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
-from brokers.backups import schedule
-from brokers.backups.operations import restore_alterations
-from brokers.dead_letters import operations as dead_letter_operations
+from brokers.features.backups import schedule
+from brokers.features.backups.operations import restore_alterations
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.features.moves import shovels
+from brokers.features.moves.operations import to_quorum
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import Plan, PreconditionFailed
+from brokers.framework.operations.risks import types_of
 from brokers.models import Cluster, Operation
-from brokers.moves import shovels
-from brokers.moves.operations import to_quorum
-from brokers.operations import OPERATION_TYPES, runner, worker
-from brokers.operations.base import Plan, PreconditionFailed
-from brokers.operations.risks import types_of
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_to_success, run_until_finished
@@ -146,7 +146,7 @@ def test_a_replay_inspects_the_whole_selection(
     shop: Broker, embedded: Broker, name: str, source_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # After this timeout, a plan assumes that every bound queue gets all messages.
-    monkeypatch.setattr("brokers.operations.destinations.ROUTING_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("brokers.framework.operations.destinations.ROUTING_TIMEOUT_S", WAIT_TIMEOUT_S)
     broker = shop if name == "shop" else embedded
     broker.declare(SOURCE, source_type)
     broker.declare(TARGET, "quorum")

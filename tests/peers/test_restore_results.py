@@ -15,12 +15,12 @@ from django.core.management import CommandError, call_command
 
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import Policy
-from brokers.backups import schedule
-from brokers.backups.definitions_file import import_definitions
-from brokers.backups.operations.restore import Restore
+from brokers.features.backups import schedule
+from brokers.features.backups.definitions_file import import_definitions
+from brokers.features.backups.operations.restore import Restore
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import Plan
 from brokers.models import Cluster, Operation
-from brokers.operations import runner, worker
-from brokers.operations.base import Plan
 from tests.bench.rabbitmq import OLDEST, RabbitCluster, Release
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.operations import run_to_success, run_until_finished

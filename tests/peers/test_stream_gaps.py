@@ -23,12 +23,12 @@ from brokers.adapters.rabbitmq import cluster as rabbitmq_cluster
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE
 from brokers.adapters.stream_gaps import Gap, count_messages
 from brokers.adapters.types import Queue
-from brokers.backups import schedule
-from brokers.backups.operations.restore import Restore
-from brokers.backups.operations.verify import VerifyBackup
-from brokers.messages.operations.replay import KeepHistory, ReplayOperation
+from brokers.features.backups import schedule
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.operations.verify import VerifyBackup
+from brokers.features.messages.operations.replay import KeepHistory, ReplayOperation
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
-from brokers.operations import runner, worker
 from tests.bench.rabbitmq import OLDEST, RabbitCluster, Release
 from tests.operations import run_to_success, run_until_finished
 from tests.peers.amqp10 import amqp10_connection, require_proton

@@ -16,10 +16,10 @@ from django.utils import timezone
 from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.administration import Permission
 from brokers.adapters.interfaces.topology import Policy
+from brokers.features.moves.operations.to_quorum import ConvertToQuorum
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import Job
 from brokers.models import Cluster, Operation
-from brokers.moves.operations.to_quorum import ConvertToQuorum
-from brokers.operations import runner, worker
-from brokers.operations.base import Job
 from tests.bench.rabbitmq import RabbitCluster
 from tests.operations import run_to_success, run_until_finished
 from tests.timeouts import until

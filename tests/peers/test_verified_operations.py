@@ -13,7 +13,7 @@ from pika.exceptions import ConnectionClosedByBroker
 from brokers import adapters
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.rabbitmq.management import Management
-from brokers.engine.config import ClusterConfig
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.models import Cluster
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.peers.operation_runner import COUNT, Trial

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from zlib import crc32
 
-from brokers.engine.core.raft.messages import (
+from brokers.embedded.engine.core.raft.messages import (
     AppendEntriesResponse,
     Message,
     PreVoteResponse,
@@ -14,8 +14,8 @@ from brokers.engine.core.raft.messages import (
     RequestVoteResponse,
     SnapshotResponse,
 )
-from brokers.engine.core.raft.records import KIND_CONFIG, KIND_NOOP, Entry, Record, Snapshot
-from brokers.engine.core.raft.types import Membership, Status
+from brokers.embedded.engine.core.raft.records import KIND_CONFIG, KIND_NOOP, Entry, Record, Snapshot
+from brokers.embedded.engine.core.raft.types import Membership, Status
 from tests.sim.disk import Disk
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from brokers.engine.core.raft.log import merge
-from brokers.engine.core.raft.records import (
+from brokers.embedded.engine.core.raft.log import merge
+from brokers.embedded.engine.core.raft.records import (
     KIND_CONFIG,
     Entry,
     GroupImage,

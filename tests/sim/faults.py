@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.raft.messages import TimeoutNow
-from brokers.engine.core.raft.types import ChangeRefused, Membership
+from brokers.embedded.engine.core.raft.messages import TimeoutNow
+from brokers.embedded.engine.core.raft.types import ChangeRefused, Membership
 from tests.sim.node import Node
 
 if TYPE_CHECKING:

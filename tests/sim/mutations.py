@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.core.raft.group import _HANDLERS, Group
-from brokers.engine.core.raft.liveness import Liveness
-from brokers.engine.core.raft.messages import AppendEntries, AppendEntriesResponse, RequestVote
-from brokers.engine.core.raft.node_context import InstallDone, NodeContext
-from brokers.engine.core.raft.peers import Peer
-from brokers.engine.core.raft.records import Entry, Snapshot
-from brokers.engine.core.raft.types import Membership
+from brokers.embedded.engine.core.raft.group import _HANDLERS, Group
+from brokers.embedded.engine.core.raft.liveness import Liveness
+from brokers.embedded.engine.core.raft.messages import AppendEntries, AppendEntriesResponse, RequestVote
+from brokers.embedded.engine.core.raft.node_context import InstallDone, NodeContext
+from brokers.embedded.engine.core.raft.peers import Peer
+from brokers.embedded.engine.core.raft.records import Entry, Snapshot
+from brokers.embedded.engine.core.raft.types import Membership
 
 Mutation = Callable[[pytest.MonkeyPatch], None]
 

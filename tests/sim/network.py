@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.raft.messages import Message, decode, encode
+from brokers.embedded.engine.core.raft.messages import Message, decode, encode
 
 if TYPE_CHECKING:
     from tests.sim.world import World

@@ -6,10 +6,10 @@ import random
 import struct
 from typing import TYPE_CHECKING
 
-from brokers.engine.core.raft.messages import Message
-from brokers.engine.core.raft.multi import Multi, empty_image
-from brokers.engine.core.raft.records import KIND_DATA, Snapshot
-from brokers.engine.core.raft.types import Committed, Membership, Ready, Role
+from brokers.embedded.engine.core.raft.messages import Message
+from brokers.embedded.engine.core.raft.multi import Multi, empty_image
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Snapshot
+from brokers.embedded.engine.core.raft.types import Committed, Membership, Ready, Role
 from tests.sim.checks import chain_digest, initial_digest
 from tests.sim.disk import Disk
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from brokers.engine.core.raft.types import Settings
+from brokers.embedded.engine.core.raft.types import Settings
 
 FAULTS = (
     "crash",

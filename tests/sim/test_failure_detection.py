@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.engine.core.raft import liveness
-from brokers.engine.core.raft.types import Membership, Settings
+from brokers.embedded.engine.core.raft import liveness
+from brokers.embedded.engine.core.raft.types import Membership, Settings
 from tests.sim.node import Node
 from tests.sim.options import Options
 from tests.sim.world import World

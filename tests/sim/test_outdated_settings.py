@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.timeouts import WAIT_TIMEOUT_S
 
 

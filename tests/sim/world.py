@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 
-from brokers.engine.core.raft.multi import Multi
-from brokers.engine.core.raft.records import Entry
-from brokers.engine.core.raft.types import Membership, Role, Settings
+from brokers.embedded.engine.core.raft.multi import Multi
+from brokers.embedded.engine.core.raft.records import Entry
+from brokers.embedded.engine.core.raft.types import Membership, Role, Settings
 from tests.sim.checks import Checks, Violation
 from tests.sim.clock import Clock
 from tests.sim.disk import Disk

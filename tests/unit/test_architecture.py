@@ -7,7 +7,7 @@ import tomllib
 
 import pytest
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 
 
 def documented_packages(heading: str, prefix: str) -> list[str]:
@@ -18,7 +18,7 @@ def documented_packages(heading: str, prefix: str) -> list[str]:
     for line in table.splitlines():
         package, content = line.strip("|").split("|")
         if "Feature packages" in package:
-            names += [f"brokers.{name}" for name in re.findall("`(.+?)`", content)]
+            names += [f"brokers.features.{name}" for name in re.findall("`(.+?)`", content)]
         else:
             names += [prefix + name for name in re.findall("`(.+?)`", package)]
     return names
@@ -29,7 +29,7 @@ def documented_packages(heading: str, prefix: str) -> list[str]:
     [
         ("Top-level packages are layered", "Package", ""),
         ("The brokers app is layered", "Package", ""),
-        ("The engine is layered", "Package in `brokers.engine`", "brokers.engine."),
+        ("The engine is layered", "Package in `brokers.embedded.engine`", "brokers.embedded.engine."),
     ],
 )
 def test_packages_are_documented_in_the_order_of_their_layers(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import report, results, runner
 from tests.bench.cases import TABLE
 from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publisher

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import rabbitmq_conf
-from brokers.engine.node.resource_limits import ResourceLimits, available_memory
+from brokers.embedded.engine import rabbitmq_conf
+from brokers.embedded.engine.node.resource_limits import ResourceLimits, available_memory
 from mqconsole.container.entrypoint import StartRefused, translate
 from mqconsole.container.process import remove_service_links
 from mqconsole.container.volume import change_owner, find_rabbitmq_data, locate_home

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from brokers.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp import methods as m
 from tests.peers.differential.differences import DIFFERENCES, Mismatch
 from tests.peers.differential.programs import Generator, Step
 from tests.peers.differential.runner import shrink

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from brokers.engine.core.queue.arguments import QUEUE_ARGUMENTS
+from brokers.embedded.engine.core.queue.arguments import QUEUE_ARGUMENTS
 from mqconsole import cli, paths, reference
 
 ROOT: Final = paths.SOURCE_ROOT

@@ -8,12 +8,12 @@ from typing import Final
 
 import pytest
 
-from brokers.engine.config import DEFAULT_AMQP_PORT, DEFAULT_NODES
-from brokers.engine.core.amqp import constants as amqp
-from brokers.engine.core.amqp.unacked import DEFAULT_ACK_TIMEOUT_MS
-from brokers.engine.core.queue.arguments import QUEUE_TYPES
-from brokers.engine.node.resource_limits import MEMORY_HIGH_WATERMARK
-from brokers.engine.rabbitmq_conf.supported import RULES
+from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, DEFAULT_NODES
+from brokers.embedded.engine.core.amqp import constants as amqp
+from brokers.embedded.engine.core.amqp.unacked import DEFAULT_ACK_TIMEOUT_MS
+from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPES
+from brokers.embedded.engine.node.resource_limits import MEMORY_HIGH_WATERMARK
+from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.environment import VARIABLES, ConfigError, Environment, env
 from brokers.environment.variable import MailServer
 from mqconsole import paths, reference

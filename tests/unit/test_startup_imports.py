@@ -26,8 +26,8 @@ def test_the_supervisors_are_standalone_commands() -> None:
         *(f"-m mqconsole {name} --help" for name in STANDALONE_COMMANDS),
         "-m mqconsole cluster status",
         "manage.py run --help",
-        "-m brokers.engine.node --help",
-        "-m brokers.http_api --help",
+        "-m brokers.embedded.engine.node --help",
+        "-m brokers.embedded.http_api --help",
     ],
 )
 def test_the_console_is_not_imported(tmp_path: Path, arguments: str) -> None:

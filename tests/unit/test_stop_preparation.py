@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from brokers.adapters.types import ClusterUpdate
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.client import CallTimeoutError, ControlClient
-from brokers.engine.control.protocol import UNAVAILABLE
-from brokers.engine.control.rows import Node, Replica
-from brokers.engine.core.catch_up import LEADER_WAIT_S, CatchUp
-from brokers.nodes.operations.shrink import select_leaving
-from brokers.operations.base import PreconditionFailed
-from brokers.supervisor.stop_preparation import Assessment, StillNeeded, assess_stop, prepare_stop
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
+from brokers.embedded.engine.control.protocol import UNAVAILABLE
+from brokers.embedded.engine.control.rows import Node, Replica
+from brokers.embedded.engine.core.catch_up import LEADER_WAIT_S, CatchUp
+from brokers.embedded.supervisor.stop_preparation import Assessment, StillNeeded, assess_stop, prepare_stop
+from brokers.features.nodes.operations.shrink import select_leaving
+from brokers.framework.operations.base import PreconditionFailed
 
 METADATA, ORDERS = "the cluster metadata", "queue 'orders' in vhost '/'"
 LEADER, FOLLOWER = Replica("a", "leader", 0), Replica("b", "follower", 0)

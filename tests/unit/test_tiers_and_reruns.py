@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests import timeouts
 from tests.cluster.harness import Cluster
 from tests.timeouts import ReadinessTimeout

@@ -26,9 +26,9 @@ from brokers.adapters.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.engine.core.amqp import constants, methods
-from brokers.engine.core.amqp.frames import HEARTBEAT, content_frames, method_frame
-from brokers.engine.core.amqp.properties import (
+from brokers.embedded.engine.core.amqp import constants, methods
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, content_frames, method_frame
+from brokers.embedded.engine.core.amqp.properties import (
     HEADER,
     USER_ID,
     BasicProperties,

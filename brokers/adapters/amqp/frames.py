@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.engine.core.amqp.constants import (
+from brokers.embedded.engine.core.amqp.constants import (
     CLASS_CONNECTION,
     FRAME_BODY,
     FRAME_END,
@@ -17,10 +17,10 @@ from brokers.engine.core.amqp.constants import (
     FRAME_MIN_SIZE,
     FRAME_OVERHEAD,
 )
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.frames import FRAME
-from brokers.engine.core.amqp.methods import BasicDeliver, Method, decode_method
-from brokers.engine.core.amqp.properties import body_size, check_header
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.frames import FRAME
+from brokers.embedded.engine.core.amqp.methods import BasicDeliver, Method, decode_method
+from brokers.embedded.engine.core.amqp.properties import body_size, check_header
 
 MAX_BODY_BYTES: Final = 128 << 20
 """The largest body that the client reads. This is RabbitMQ's default limit."""

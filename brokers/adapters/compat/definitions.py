@@ -7,7 +7,7 @@ from typing import Final
 
 from brokers.adapters.compat.releases import MIRRORING_REMOVED_SINCE
 from brokers.adapters.definition_items import Omission, unsupported_setting
-from brokers.engine.control.definitions import (
+from brokers.embedded.engine.control.definitions import (
     OPERATOR_POLICY,
     SECTIONS,
     UNDEFINED,
@@ -16,7 +16,7 @@ from brokers.engine.control.definitions import (
     Row,
     items_of,
 )
-from brokers.engine.core.queue.arguments import QUEUE_TYPE, TRAFFIC_CONTROL_ARGUMENTS
+from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE, TRAFFIC_CONTROL_ARGUMENTS
 from brokers.utils.translatable import gettext as _
 
 CLASSIC_ONLY_ARGUMENTS: Final = frozenset({"x-max-priority", "x-queue-mode", "x-queue-master-locator"})

@@ -10,7 +10,7 @@ from brokers.adapters.embedded.calls import Call
 from brokers.adapters.embedded.management import InProcessManagement
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import User, VHost
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 from brokers.utils.translatable import gettext as _
 
 

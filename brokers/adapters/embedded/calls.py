@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol, TypedDict
 
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
-from brokers.engine.control.api import Command, Result, StoreKind
+from brokers.embedded.engine.control.api import Command, Result, StoreKind
 
 
 class Call(Protocol):

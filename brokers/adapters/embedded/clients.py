@@ -16,7 +16,7 @@ from brokers.adapters.interfaces.clients import (
 )
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.types import QueueKey
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 from brokers.utils.translatable import gettext as _
 
 

@@ -55,9 +55,9 @@ from brokers.adapters.types import (
     Node,
     Queue,
 )
-from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
-from brokers.engine.control import api
-from brokers.engine.control.client import (
+from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import (
     CONNECT_TIMEOUT_S,
     cached_client,
     client_tls,
@@ -65,8 +65,8 @@ from brokers.engine.control.client import (
     endpoints_of,
     watch,
 )
-from brokers.engine.control.clock_skew import PeerClocks
-from brokers.engine.control.protocol import (
+from brokers.embedded.engine.control.clock_skew import PeerClocks
+from brokers.embedded.engine.control.protocol import (
     BAD_PARAMS,
     BUSY,
     CONFLICT,
@@ -78,11 +78,11 @@ from brokers.engine.control.protocol import (
     UNAVAILABLE,
     ControlError,
 )
-from brokers.engine.control.rows import Row, parse_row
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.engine.processes import node_name
-from brokers.supervisor import amqp_tunnel, console_host
-from brokers.supervisor.attach import is_attached
+from brokers.embedded.engine.control.rows import Row, parse_row
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.processes import node_name
+from brokers.embedded.supervisor import amqp_tunnel, console_host
+from brokers.embedded.supervisor.attach import is_attached
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
 

@@ -21,13 +21,13 @@ from brokers.adapters.interfaces.content import (
     SourceKey,
 )
 from brokers.adapters.queue_behavior import as_model
-from brokers.engine.control import api
-from brokers.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata import passwords
-from brokers.engine.core.metadata.policies import check_limits, check_policy
-from brokers.engine.core.queue.arguments import check_queue_arguments
-from brokers.engine.core.routing.tables import TABLES
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import passwords
+from brokers.embedded.engine.core.metadata.policies import check_limits, check_policy
+from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
+from brokers.embedded.engine.core.routing.tables import TABLES
 from brokers.utils.translatable import gettext as _
 
 MAX_READ_BYTES: Final = 4 << 20

@@ -22,8 +22,8 @@ from brokers.adapters.interfaces.dead_letters import (
     SelectionSize,
 )
 from brokers.adapters.types import QueueKey
-from brokers.engine.control import api
-from brokers.engine.control.text_codes import with_code
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.text_codes import with_code
 
 SelectionCommand = TypeVar("SelectionCommand", bound=api.Selection[Any])
 

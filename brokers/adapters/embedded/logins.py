@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.control import api
-from brokers.engine.control.client import cached_client
-from brokers.engine.control.protocol import ACCESS_REFUSED, ControlError
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import cached_client
+from brokers.embedded.engine.control.protocol import ACCESS_REFUSED, ControlError
 
 LOOKUP_TIMEOUT_S: Final = 1.0
 """Short, because a page waits for the answer."""

@@ -16,7 +16,7 @@ from brokers.adapters.interfaces.logs import (
     QueueSnapshot,
     TopologySnapshot,
 )
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 
 
 class EmbeddedLogs(ControlCalls, Logs):

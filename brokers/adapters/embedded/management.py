@@ -11,14 +11,14 @@ from brokers.adapters.compat.administration import Item
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.embedded.calls import Call
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.engine.control import api
-from brokers.engine.control.client import ControlClient
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.http_api.errors import ApiError
-from brokers.http_api.gateway import Gateway
-from brokers.http_api.messages import HttpRequest, Request, Response, User
-from brokers.http_api.resources import ROUTES
-from brokers.http_api.routing import find_routes
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.http_api.errors import ApiError
+from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
+from brokers.embedded.http_api.resources import ROUTES
+from brokers.embedded.http_api.routing import find_routes
 from brokers.utils.translatable import gettext as _
 
 _CONSOLE: Final = User(CONSOLE_USER, ("administrator",), frozenset())

@@ -17,7 +17,7 @@ from brokers.adapters.interfaces.messages import (
     PublishResult,
 )
 from brokers.adapters.types import QueueKey
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 
 
 class EmbeddedMessages(ControlCalls, Messages):

@@ -22,12 +22,12 @@ from brokers.adapters.interfaces.nodes import (
     SalvageResult,
 )
 from brokers.adapters.types import QueueKey
-from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.control import api
-from brokers.engine.log_files import log_dir, read_node_log
-from brokers.engine.peer_list import configured_peers
-from brokers.supervisor.attach import is_attached
-from brokers.supervisor.home import HomeLock
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.log_files import log_dir, read_node_log
+from brokers.embedded.engine.peer_list import configured_peers
+from brokers.embedded.supervisor.attach import is_attached
+from brokers.embedded.supervisor.home import HomeLock
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
 

@@ -13,7 +13,7 @@ from typing import Final, Literal
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.nodes import Process
 from brokers.adapters.types import Fault
-from brokers.engine.processes import node_name, running_nodes
+from brokers.embedded.engine.processes import node_name, running_nodes
 from brokers.utils.translatable import gettext as _
 
 MAX_PAUSE_S: Final = 30

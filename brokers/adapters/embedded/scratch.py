@@ -19,11 +19,11 @@ from typing import Final
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import ClusterError, ClusterUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.engine import rabbitmq_conf
-from brokers.engine.config import ClusterConfig
-from brokers.engine.rabbitmq_conf.supported import RULES
-from brokers.supervisor.child import terminate_with_parent
-from brokers.supervisor.nodes import node_process_spec
+from brokers.embedded.engine import rabbitmq_conf
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.rabbitmq_conf.supported import RULES
+from brokers.embedded.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.nodes import node_process_spec
 
 START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 10.0

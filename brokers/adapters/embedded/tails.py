@@ -6,7 +6,7 @@ import secrets
 
 from brokers.adapters.embedded.calls import Call, ControlCalls
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 from brokers.utils.translatable import gettext as _
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.control.text_codes import TEMPLATES, CodedText
+from brokers.embedded.engine.control.text_codes import TEMPLATES, CodedText
 from brokers.utils.translatable import gettext
 
 

@@ -17,7 +17,7 @@ from brokers.adapters.interfaces.topology import (
 )
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.types import QueueKey
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 
 
 class EmbeddedTopology(ControlCalls, Topology):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from brokers.adapters.embedded.calls import ControlCalls, queue_params
 from brokers.adapters.interfaces.traffic_control import MessageGroups, TrafficControl
 from brokers.adapters.types import Queue, QueueKey
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 
 
 class EmbeddedTrafficControl(ControlCalls, TrafficControl):

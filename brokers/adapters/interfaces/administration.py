@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
-from brokers.engine.control.definition_rows import Permission, Policy, TopicPermission, User, VHost
+from brokers.embedded.engine.control.definition_rows import Permission, Policy, TopicPermission, User, VHost
 
 
 class Administration(ABC):

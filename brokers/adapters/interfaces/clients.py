@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
-from brokers.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
-from brokers.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
-from brokers.engine.control.rows import ConnectionState as ConnectionState
-from brokers.engine.control.rows import ConsumerActivity as ConsumerActivity
-from brokers.engine.control.traffic_rows import Publisher
+from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
+from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
+from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
+from brokers.embedded.engine.control.rows import ConnectionState as ConnectionState
+from brokers.embedded.engine.control.rows import ConsumerActivity as ConsumerActivity
+from brokers.embedded.engine.control.traffic_rows import Publisher
 
 
 @dataclass(frozen=True, slots=True)

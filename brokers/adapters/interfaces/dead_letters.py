@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.message_rows import Bucket as Bucket
-from brokers.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
-from brokers.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary, Message
-from brokers.engine.control.republishing import REDRIVE_ID_HEADER as REDRIVE_ID_HEADER
+from brokers.embedded.engine.control.message_rows import Bucket as Bucket
+from brokers.embedded.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
+from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary, Message
+from brokers.embedded.engine.control.republishing import REDRIVE_ID_HEADER as REDRIVE_ID_HEADER
 
 WHOLE_MESSAGE_BYTES: Final = 1 << 40
 """The ``max_bytes`` of an export: larger than any body. It also requests the field ``wire_headers``."""

@@ -11,15 +11,15 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage, MessageSelector
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.celery_tasks import CeleryTask as CeleryTask
-from brokers.engine.control.celery_tasks import parse_task as parse_task
-from brokers.engine.control.error_headers import Failure as Failure
-from brokers.engine.control.error_headers import recorded_failure as recorded_failure
-from brokers.engine.control.message_rows import Message as Message
-from brokers.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
-from brokers.engine.core.messages.search import MessageSearch as MessageSearch
-from brokers.engine.core.messages.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
-from brokers.engine.core.messages.searchable_body import SearchGap as SearchGap
+from brokers.embedded.engine.control.celery_tasks import CeleryTask as CeleryTask
+from brokers.embedded.engine.control.celery_tasks import parse_task as parse_task
+from brokers.embedded.engine.control.error_headers import Failure as Failure
+from brokers.embedded.engine.control.error_headers import recorded_failure as recorded_failure
+from brokers.embedded.engine.control.message_rows import Message as Message
+from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
+from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
+from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
+from brokers.embedded.engine.core.messages.searchable_body import SearchGap as SearchGap
 from brokers.utils.translatable import gettext as _
 
 DEFAULT_PREVIEW_BYTES: Final = 64 * 1024

@@ -8,14 +8,14 @@ from typing import ClassVar, Literal
 
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.damage_rows import LostRecord as LostRecord
-from brokers.engine.control.damage_rows import QueueDamage as QueueDamage
-from brokers.engine.control.damage_rows import SalvageResult as SalvageResult
-from brokers.engine.control.log_rows import LEVELS as LEVELS
-from brokers.engine.control.log_rows import MAX_SEARCH_CHARS as MAX_SEARCH_CHARS
-from brokers.engine.control.log_rows import LogQuery as LogQuery
-from brokers.engine.control.log_rows import NodeLog as NodeLog
-from brokers.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage
+from brokers.embedded.engine.control.damage_rows import LostRecord as LostRecord
+from brokers.embedded.engine.control.damage_rows import QueueDamage as QueueDamage
+from brokers.embedded.engine.control.damage_rows import SalvageResult as SalvageResult
+from brokers.embedded.engine.control.log_rows import LEVELS as LEVELS
+from brokers.embedded.engine.control.log_rows import MAX_SEARCH_CHARS as MAX_SEARCH_CHARS
+from brokers.embedded.engine.control.log_rows import LogQuery as LogQuery
+from brokers.embedded.engine.control.log_rows import NodeLog as NodeLog
+from brokers.embedded.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage
 
 
 @dataclass(frozen=True, slots=True)

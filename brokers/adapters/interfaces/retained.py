@@ -14,9 +14,9 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.republishing import MessageSummary
 from brokers.adapters.stream_gaps import Gap
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.message_outcomes import OUTCOMES as OUTCOMES
-from brokers.engine.control.message_rows import Message, Replay, TimelineBucket
-from brokers.engine.control.message_rows import Recipient as Recipient
+from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOMES
+from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
+from brokers.embedded.engine.control.message_rows import Recipient as Recipient
 
 UNREPORTED_OUTCOME: Final = "untold"
 """The outcome shown for a past message if the broker does not report whether it was acked, rejected or expired."""

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from brokers.engine.control.message_rows import TailBatch as TailBatch
-from brokers.engine.control.tail_rows import LEASE_S as LEASE_S
+from brokers.embedded.engine.control.message_rows import TailBatch as TailBatch
+from brokers.embedded.engine.control.tail_rows import LEASE_S as LEASE_S
 
 TailKind = Literal["queue", "exchange"]
 

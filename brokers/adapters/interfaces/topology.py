@@ -10,7 +10,7 @@ from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import QueueBehavior as QueueBehavior
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.adapters.types import Queue, QueueKey
-from brokers.engine.control.definition_rows import (
+from brokers.embedded.engine.control.definition_rows import (
     Arguments,
     Binding,
     DestinationKind,
@@ -19,14 +19,14 @@ from brokers.engine.control.definition_rows import (
     Policy,
     RoutingResult,
 )
-from brokers.engine.control.definition_rows import DeadLetterRoute as DeadLetterRoute
-from brokers.engine.control.definition_rows import PolicyCandidate as PolicyCandidate
-from brokers.engine.control.definition_rows import ReachedQueue as ReachedQueue
-from brokers.engine.control.definition_rows import RoutingStep as RoutingStep
-from brokers.engine.control.definition_rows import Setting as Setting
-from brokers.engine.core.metadata.topology import RESERVED_PREFIX as RESERVED_PREFIX
-from brokers.engine.core.queue.settings import Overflow as Overflow
-from brokers.engine.core.routing.delayed import DELAYED_MESSAGE as DELAYED_MESSAGE
+from brokers.embedded.engine.control.definition_rows import DeadLetterRoute as DeadLetterRoute
+from brokers.embedded.engine.control.definition_rows import PolicyCandidate as PolicyCandidate
+from brokers.embedded.engine.control.definition_rows import ReachedQueue as ReachedQueue
+from brokers.embedded.engine.control.definition_rows import RoutingStep as RoutingStep
+from brokers.embedded.engine.control.definition_rows import Setting as Setting
+from brokers.embedded.engine.core.metadata.topology import RESERVED_PREFIX as RESERVED_PREFIX
+from brokers.embedded.engine.core.queue.settings import Overflow as Overflow
+from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE as DELAYED_MESSAGE
 
 
 class Topology(ABC):

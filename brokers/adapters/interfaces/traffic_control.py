@@ -5,10 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 from brokers.adapters.types import Queue, QueueKey
-from brokers.engine.control.gate_rows import MessageGroup as MessageGroup
-from brokers.engine.control.gate_rows import MessageGroups
-from brokers.engine.core.queue.arguments import MAX_RATE as MAX_RATE
-from brokers.engine.core.queue.arguments import MIN_RATE as MIN_RATE
+from brokers.embedded.engine.control.gate_rows import MessageGroup as MessageGroup
+from brokers.embedded.engine.control.gate_rows import MessageGroups
+from brokers.embedded.engine.core.queue.arguments import MAX_RATE as MAX_RATE
+from brokers.embedded.engine.core.queue.arguments import MIN_RATE as MIN_RATE
 
 
 class TrafficControl(ABC):

@@ -23,7 +23,7 @@ from brokers.adapters.rabbitmq.policies import declared_queue, parse_policies
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import STREAM_PEEK_UNSUPPORTED
-from brokers.engine.core.queue.settings import DEFAULT_DELIVERY_LIMIT
+from brokers.embedded.engine.core.queue.settings import DEFAULT_DELIVERY_LIMIT
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import join_texts
 

@@ -39,7 +39,7 @@ from brokers.adapters.rabbitmq.stream import Stream, offset_after
 from brokers.adapters.republishing import ClientPublisher
 from brokers.adapters.stream_gaps import Gap, merge
 from brokers.adapters.types import Queue, Replica
-from brokers.engine.control.definitions import (
+from brokers.embedded.engine.control.definitions import (
     GLOBAL_PARAMETERS,
     OPERATOR_POLICY,
     SECTIONS,
@@ -47,10 +47,10 @@ from brokers.engine.control.definitions import (
     for_backup,
     items_of,
 )
-from brokers.engine.core.messages.dead_lettering import rewrite_header
-from brokers.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
-from brokers.engine.core.queue.entries import message_prefix, split_messages
-from brokers.engine.core.queue.restore import RESTORED_FROM, encode_source_field
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.queue.entries import message_prefix, split_messages
+from brokers.embedded.engine.core.queue.restore import RESTORED_FROM, encode_source_field
 from brokers.utils.translatable import gettext as _
 
 DEFINITIONS_TIMEOUT_S: Final = 60.0

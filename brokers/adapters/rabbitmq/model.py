@@ -9,10 +9,16 @@ from collections.abc import Iterable
 from typing import Final
 
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.engine.core.metadata.policies import Policy
-from brokers.engine.core.metadata.topology import DELAY_QUEUE, Binding, Exchange, QueueInfo, ResourceKind
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.routing.delayed import DELAYED_MESSAGE, DELAYED_TYPE
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.topology import (
+    DELAY_QUEUE,
+    Binding,
+    Exchange,
+    QueueInfo,
+    ResourceKind,
+)
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE, DELAYED_TYPE
 
 STANDARD_EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 """The exchange types whose routing is defined by AMQP."""

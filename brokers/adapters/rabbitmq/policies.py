@@ -14,8 +14,8 @@ from brokers.adapters.policy_matching import Definition
 from brokers.adapters.queue_behavior import Priorities, QueueBehavior, as_model, behavior_of, strictest
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.types import Queue
-from brokers.engine.core.metadata.policies import merge_definitions
-from brokers.engine.core.metadata.setting_sources import Origin, explain_settings, rank_candidates
+from brokers.embedded.engine.core.metadata.policies import merge_definitions
+from brokers.embedded.engine.core.metadata.setting_sources import Origin, explain_settings, rank_candidates
 
 SHARED_DEFAULTS: Final = ("overflow",)
 """The queue settings whose defaults are the same in RabbitMQ and in the embedded broker, so they can be shown."""

@@ -17,10 +17,10 @@ from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.policy_matching import Definition, PolicyMatcher
 from brokers.adapters.types import Queue
-from brokers.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
-from brokers.engine.core.metadata.policies import apply_to_kinds
-from brokers.engine.core.routing.budget import WorkBudget
-from brokers.engine.core.routing.patterns import check_pattern, matches
+from brokers.embedded.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
+from brokers.embedded.engine.core.metadata.policies import apply_to_kinds
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.patterns import check_pattern, matches
 
 _RELEASE_DEPENDENT_KEYS: Final[Mapping[str, frozenset[str]]] = {
     "classic": IN_MEMORY_KEYS | {"queue-leader-locator", "target-group-size"}

@@ -16,7 +16,7 @@ from brokers.adapters.listing import Listing, Query, paginate_rows
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.rows import message_rate
 from brokers.adapters.types import QueueKey
-from brokers.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
+from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.utils.translatable import gettext as _
 
 MAX_EXCHANGE_REQUESTS: Final = 10

@@ -19,12 +19,12 @@ from brokers.adapters.rabbitmq.stream import Stream, StreamMessage, offset_after
 from brokers.adapters.republishing import Alteration, ClientPublisher, describe_stop, properties_of
 from brokers.adapters.stream_gaps import Gap, count_messages
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.control.republishing import REPLAYED_FROM
-from brokers.engine.core.amqp.routes import split_route
-from brokers.engine.core.amqp.table import encode_field
-from brokers.engine.core.messages.dead_lettering import rewrite_header
-from brokers.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.control.history_filter import HistoryFilter
+from brokers.embedded.engine.control.republishing import REPLAYED_FROM
+from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import join_texts
 

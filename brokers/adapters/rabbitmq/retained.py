@@ -31,10 +31,10 @@ from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE, Stream,
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, ClientPublisher, MessageSummary, properties_of
 from brokers.adapters.stream_gaps import Gap, clip, describe_gaps, merge
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.control.message_codec import message_to_json
-from brokers.engine.core.amqp.routes import split_route
-from brokers.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.control.history_filter import HistoryFilter
+from brokers.embedded.engine.control.message_codec import message_to_json
+from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.utils.translatable import gettext as _
 
 PREVIEW_BYTES: Final = 1024

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Mapping
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import DeadLetterRoute, ReachedQueue, RoutingResult, RoutingStep
 from brokers.adapters.rabbitmq.model import unpredictable_exchange_type
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata.policies import policy_definition
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.routing.router import check_sender_routes, sender_routes
-from brokers.engine.core.routing.tracing import RoutingStep as Traced
-from brokers.engine.core.routing.tracing import Trace, trace, trace_dead_letter
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata.policies import policy_definition
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.routing.router import check_sender_routes, sender_routes
+from brokers.embedded.engine.core.routing.tracing import RoutingStep as Traced
+from brokers.embedded.engine.core.routing.tracing import Trace, trace, trace_dead_letter
 from brokers.utils.translatable import gettext as _
 
 

@@ -22,10 +22,10 @@ from brokers.adapters.amqp.client import REPLY_TIMEOUT_S, AmqpClient, DeliveredM
 from brokers.adapters.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.rabbitmq.stream_index import OffsetSpec, StreamIndex
 from brokers.adapters.stream_gaps import Gap
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.utils.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

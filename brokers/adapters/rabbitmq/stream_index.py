@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn
 from urllib.parse import urlsplit
 
 from brokers.adapters.errors import ClusterUnavailable
-from brokers.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.utils import safe_http
 from brokers.utils.translatable import gettext as _
 

@@ -16,11 +16,11 @@ from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Binding, Exchange
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
-from brokers.engine.control.tail_rows import build_batch
-from brokers.engine.core.amqp import methods
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.messages.sampling import MAX_BUFFERED_BYTES, Sampler
-from brokers.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.control.tail_rows import build_batch
+from brokers.embedded.engine.core.amqp import methods
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.messages.sampling import MAX_BUFFERED_BYTES, Sampler
+from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.utils.translatable import gettext as _
 
 QUEUE_PREFIX: Final = "mqconsole.tail."

@@ -38,10 +38,10 @@ from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.route import route
 from brokers.adapters.rabbitmq.rows import message_rate, rate
 from brokers.adapters.types import Queue, QueueKey
-from brokers.engine.core.messages.table_values import canonical_json
-from brokers.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.routing.router import get_alternate_exchange
+from brokers.embedded.engine.core.messages.table_values import canonical_json
+from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.router import get_alternate_exchange
 from brokers.utils.translatable import gettext as _
 
 WITHOUT_STATS: Final = {"disable_stats": "true"}

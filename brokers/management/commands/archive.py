@@ -9,13 +9,14 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 from django.utils import timezone
 
-from brokers.backups import deletion
-from brokers.backups.archive import runner as archiver
-from brokers.backups.archive.coverage import Gap
-from brokers.backups.operations.backup import Recovery, gap_scope
-from brokers.backups.operations.scheduling import SetArchive
-from brokers.backups.operations.verify import VerifyBackup
-from brokers.backups.selection import build_selection
+from brokers.features.backups import deletion
+from brokers.features.backups.archive import runner as archiver
+from brokers.features.backups.archive.coverage import Gap
+from brokers.features.backups.operations.backup import Recovery, gap_scope
+from brokers.features.backups.operations.scheduling import SetArchive
+from brokers.features.backups.operations.verify import VerifyBackup
+from brokers.features.backups.selection import build_selection
+from brokers.framework.operations import runner
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
@@ -32,7 +33,6 @@ from brokers.management.common import (
 )
 from brokers.management.options import add_parameter_options
 from brokers.models import Archive, Backup, Cluster, Operation
-from brokers.operations import runner
 from brokers.utils.formatting import format_utc, size
 
 ARCHIVE_DEFAULTS: Final = {"base_hours": 6, "keep_days": 7}

@@ -12,20 +12,21 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from brokers.adapters.compat.definitions import for_rabbitmq
-from brokers.backups import deletion, schedule
-from brokers.backups.definitions_file import import_definitions
-from brokers.backups.discovery import list_unregistered, read_manifests
-from brokers.backups.integrity import check_backups
-from brokers.backups.operations.backup import AdoptBackups
-from brokers.backups.operations.scheduling import (
+from brokers.features.backups import deletion, schedule
+from brokers.features.backups.definitions_file import import_definitions
+from brokers.features.backups.discovery import list_unregistered, read_manifests
+from brokers.features.backups.integrity import check_backups
+from brokers.features.backups.operations.backup import AdoptBackups
+from brokers.features.backups.operations.scheduling import (
     SCHEDULE_LIMITS,
     SetBackupSchedule,
     current_schedule,
     schedule_values,
 )
-from brokers.backups.operations.verify import VerifyBackup
-from brokers.backups.selection import Selection, build_selection
-from brokers.backups.store import Store
+from brokers.features.backups.operations.verify import VerifyBackup
+from brokers.features.backups.selection import Selection, build_selection
+from brokers.features.backups.store import Store
+from brokers.framework.operations import runner
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
@@ -37,7 +38,6 @@ from brokers.management.common import (
 )
 from brokers.management.options import add_parameter_options
 from brokers.models import Backup, Cluster
-from brokers.operations import runner
 
 
 class Command(ClusterCommand):

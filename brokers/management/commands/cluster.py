@@ -10,25 +10,25 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.config import ClusterConfig, ConfigError, normalize_host
-from brokers.engine.control import api
-from brokers.engine.control.client import ControlClient
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.control.rows import Node, parse_row
-from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.engine.credentials import Credential
+from brokers.embedded.engine.config import ClusterConfig, ConfigError, normalize_host
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.credentials import Credential
+from brokers.embedded.supervisor import http_api
+from brokers.embedded.supervisor.attach import attach, is_attached
+from brokers.embedded.supervisor.background import start_in_background, stop_in_background
+from brokers.embedded.supervisor.daemon import run_nodes
+from brokers.embedded.supervisor.diagnosis import diagnose
+from brokers.embedded.supervisor.forced_recovery import RecoveryFailed, new_report, recover
+from brokers.embedded.supervisor.health import describe_data_loss
+from brokers.embedded.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 from brokers.environment import env
 from brokers.management import lifecycle
 from brokers.management.standalone import CommandError, StandaloneCommand
 from brokers.management.subcommands import Subcommands
-from brokers.supervisor import http_api
-from brokers.supervisor.attach import attach, is_attached
-from brokers.supervisor.background import start_in_background, stop_in_background
-from brokers.supervisor.daemon import run_nodes
-from brokers.supervisor.diagnosis import diagnose
-from brokers.supervisor.forced_recovery import RecoveryFailed, new_report, recover
-from brokers.supervisor.health import describe_data_loss
-from brokers.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 
 EXIT_NOT_RUNNING = 3
 """Exit status of ``status`` when no node responds, as the LSB specifies for init scripts."""
@@ -164,7 +164,7 @@ class Command(StandaloneCommand):
         django.setup()
         from brokers.adapters.embedded.cluster import EmbeddedCluster
         from brokers.adapters.errors import ClusterError
-        from brokers.nodes.operations.shrink import shrink
+        from brokers.features.nodes.operations.shrink import shrink
 
         has_nodes = ClusterConfig.path(home).exists() and not is_attached(home)
         config = attach(home) if env.MQ_PEERS and not has_nodes else ClusterConfig.load(home)
@@ -188,8 +188,8 @@ class Command(StandaloneCommand):
         django.setup()
         from brokers.adapters.embedded.cluster import EmbeddedCluster
         from brokers.adapters.errors import ClusterError
-        from brokers.nodes.operations.disk_damage import SalvageQueue, plan_salvage
-        from brokers.operations.verification import conclude
+        from brokers.features.nodes.operations.disk_damage import SalvageQueue, plan_salvage
+        from brokers.framework.operations.verification import conclude
 
         kind, cluster = SalvageQueue(), EmbeddedCluster(home)
         params = kind.load({name: options[name] for name in ("vhost", "name", "delayed", "force")})

@@ -8,8 +8,8 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand
 
+from brokers.embedded.supervisor.config_check import check_configuration
 from brokers.management.subcommands import Subcommands
-from brokers.supervisor.config_check import check_configuration
 
 
 class Command(BaseCommand):

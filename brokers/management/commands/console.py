@@ -5,10 +5,10 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from typing import Any
 
+from brokers.embedded.supervisor.attached_console import run_console
+from brokers.embedded.supervisor.console import web_address
 from brokers.management.standalone import StandaloneCommand
 from brokers.management.subcommands import Subcommands
-from brokers.supervisor.attached_console import run_console
-from brokers.supervisor.console import web_address
 
 
 class Command(StandaloneCommand):

@@ -9,14 +9,14 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from brokers.adapters.errors import ClusterUnavailable
-from brokers.demo.operations import StartDemo, StopDemo, wait_for_traffic
+from brokers.embedded.supervisor.home import HomeLock
+from brokers.features.demo.operations import StartDemo, StopDemo, wait_for_traffic
+from brokers.framework.operations import runner
+from brokers.framework.operations.base import refuse_if
 from brokers.management.commands.run import run
 from brokers.management.common import ClusterCommand, run_and_report
 from brokers.management.standalone import STARTUP_ERRORS
 from brokers.models import Cluster, Demo
-from brokers.operations import runner
-from brokers.operations.base import refuse_if
-from brokers.supervisor.home import HomeLock
 
 
 class Command(ClusterCommand):

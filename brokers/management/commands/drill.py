@@ -7,9 +7,10 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.drills.evidence import Objective
-from brokers.drills.operations import Drill
-from brokers.drills.stages import FAULTS
+from brokers.features.drills.evidence import Objective
+from brokers.features.drills.operations import Drill
+from brokers.features.drills.stages import FAULTS
+from brokers.framework.operations import worker
 from brokers.management.common import (
     ClusterCommand,
     add_run_options,
@@ -17,7 +18,6 @@ from brokers.management.common import (
     run_and_report,
 )
 from brokers.models import Cluster
-from brokers.operations import worker
 
 
 class Command(ClusterCommand):

@@ -7,10 +7,10 @@ from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
+from brokers.features.messages.operations import export
+from brokers.features.messages.operations.export import Export
 from brokers.management.common import QueueCommand, print_result, run_operation
 from brokers.management.options import add_parameter_options
-from brokers.messages.operations import export
-from brokers.messages.operations.export import Export
 from brokers.models import Cluster, Operation
 
 

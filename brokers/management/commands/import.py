@@ -8,10 +8,10 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from brokers.features.messages import uploads
+from brokers.features.messages.operations.import_messages import ImportMessages
 from brokers.management.common import QueueCommand, run_and_report
 from brokers.management.options import add_parameter_options
-from brokers.messages import uploads
-from brokers.messages.operations.import_messages import ImportMessages
 from brokers.models import Cluster
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from argparse import SUPPRESS, ArgumentParser
 from typing import Any, Final, get_args
 
+from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.operations.base import BackgroundOperation, with_secret
+from brokers.framework.operations.parameters import RiskType
 from brokers.management.common import ClusterCommand, add_run_options, parameters_from_options, run_and_report
 from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
-from brokers.operations import OPERATION_TYPES
-from brokers.operations.base import BackgroundOperation, with_secret
-from brokers.operations.parameters import RiskType
 
 FLAG_OVERRIDES: Final = {"reason": "--close-reason"}
 """Command-line option names for operation parameters that would collide with this command's own options."""

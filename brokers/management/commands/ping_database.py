@@ -9,7 +9,7 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand
 from django.db import OperationalError, connection
 
-from brokers.supervisor.attached_console import DATABASE_READY, RETRY_INTERVAL_S
+from brokers.embedded.supervisor.attached_console import DATABASE_READY, RETRY_INTERVAL_S
 
 CONNECT_TIMEOUT_S: Final = 5
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from brokers.dead_letters.operations import Discard, Redrive
+from brokers.features.dead_letters.operations import Discard, Redrive
+from brokers.framework.operations.base import OperationType
 from brokers.management.common import QueueCommand, run_and_report
 from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
-from brokers.operations.base import OperationType
 
 
 class Command(QueueCommand):

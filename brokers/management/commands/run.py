@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from brokers.embedded.supervisor.console import web_address
+from brokers.embedded.supervisor.stack import Options, run_stack
 from brokers.environment import env
 from brokers.management.standalone import LineWriter, StandaloneCommand
-from brokers.supervisor.console import web_address
-from brokers.supervisor.stack import Options, run_stack
 
 
 class Command(StandaloneCommand):

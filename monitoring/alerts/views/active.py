@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from django.http import QueryDict
 
-from brokers.live.page import Page
-from brokers.live.state import State
-from brokers.live.table import clean_page_param, paginate
-from brokers.ui.form_values import parse_filters
+from brokers.framework.live.page import Page
+from brokers.framework.live.state import State
+from brokers.framework.live.table import clean_page_param, paginate
+from brokers.framework.ui.form_values import parse_filters
 from monitoring.alerts.views import filters
 from monitoring.models.alerts import Severity
 

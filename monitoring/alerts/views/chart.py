@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from brokers.live.charts import HEIGHT, WIDTH, Annotation, Axes
+from brokers.framework.live.charts import HEIGHT, WIDTH, Annotation, Axes
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from django.db.models import Prefetch
 from django.urls import reverse
 from django.utils import timezone
 
-from brokers.live.charts import Annotation
-from brokers.live.page import Context, Part, Rows
-from brokers.live.state import Delta, State
+from brokers.framework.live.charts import Annotation
+from brokers.framework.live.page import Context, Part, Rows
+from brokers.framework.live.state import Delta, State
 from monitoring.alerts.views import filters, runbooks
 from monitoring.alerts.views.active import AlertsTab
 from monitoring.alerts.views.chart import AlertChart, draw

@@ -8,10 +8,10 @@ from typing import Any, Final
 from django.db.models import QuerySet
 from django.http import HttpRequest, QueryDict, StreamingHttpResponse
 
-from brokers.live.state import State
-from brokers.live.table import clean_page_param, paginate_queryset
-from brokers.ui.base import ClusterView
-from brokers.ui.downloads import lines_download
+from brokers.framework.live.state import State
+from brokers.framework.live.table import clean_page_param, paginate_queryset
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.downloads import lines_download
 from brokers.utils import csv_export
 from monitoring.alerts.views.active import VIEW_ALERTS, AlertsTab
 from monitoring.alerts.views.filters import history, history_filters

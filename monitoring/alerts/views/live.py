@@ -6,8 +6,8 @@ import time
 from typing import Final
 
 from brokers.adapters.types import Queue
-from brokers.live.ranking import QueueFilter
-from brokers.live.state import State
+from brokers.framework.live.ranking import QueueFilter
+from brokers.framework.live.state import State
 from brokers.models import Cluster
 from monitoring.alerts import descriptions
 from monitoring.alerts.metrics import group_by_kind

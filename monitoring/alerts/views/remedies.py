@@ -10,7 +10,7 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
-from brokers.clusters.views.overview import SuggestedAction
+from brokers.features.clusters.views.overview import SuggestedAction
 from monitoring.models import Alert
 from monitoring.models.alerts import SubjectKind
 from monitoring.timeseries.subject import queue_of_subject

@@ -9,7 +9,7 @@ from django import forms
 from django.core.exceptions import ValidationError
 from django.utils.translation import gettext as _
 
-from brokers.live.locale import find_time_zone
+from brokers.framework.live.locale import find_time_zone
 from monitoring.alerts.views.rule_descriptions import format_labels
 
 SECONDS_PER_UNIT: Final = {"": 1, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86_400}

@@ -13,8 +13,8 @@ from django.utils.text import slugify
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
+from brokers.framework.ui.base import ClusterView, FormView
 from brokers.models import Cluster
-from brokers.ui.base import ClusterView, FormView
 from monitoring.alerts import actions
 from monitoring.alerts.builtin import is_edited
 from monitoring.alerts.views import runbooks

@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 from django_celery_beat.models import PeriodicTask
 
-from brokers.live.state import State
+from brokers.framework.live.state import State
 from monitoring.alerts import actions
 from monitoring.alerts.builtin import is_edited
 from monitoring.alerts.schedule import EVALUATION_TASK, check_period_s

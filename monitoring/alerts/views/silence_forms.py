@@ -12,8 +12,8 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
+from brokers.framework.ui.form_values import DATETIME_LOCAL_FORMAT
 from brokers.models import Cluster
-from brokers.ui.form_values import DATETIME_LOCAL_FORMAT
 from monitoring.alerts import actions
 from monitoring.alerts.views.rule_descriptions import rule_name
 from monitoring.alerts.views.rule_fields import LabelsField, TimeZoneField, parse_valid_labels

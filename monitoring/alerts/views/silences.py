@@ -14,9 +14,9 @@ from django.utils import timezone
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy
 
-from brokers.live.state import State
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import ClusterView
 from brokers.models import Cluster
-from brokers.ui.base import ClusterView
 from monitoring.alerts import actions
 from monitoring.alerts.views import filters
 from monitoring.alerts.views.active import HANDLE_ALERTS, AlertsTab

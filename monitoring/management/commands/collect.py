@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-from brokers.demo import traffic
+from brokers.features.demo import traffic
 from brokers.management.common import run_until_signal
 from monitoring.timeseries.collector import runner
 

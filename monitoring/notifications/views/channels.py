@@ -11,10 +11,10 @@ from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
 from django.utils.translation import gettext as _
 
-from brokers.live.locale import time_zone_choices
-from brokers.live.state import State
-from brokers.ui.base import ClusterView, FormView
-from brokers.ui.settings_base import BaseSettingsPage
+from brokers.framework.live.locale import time_zone_choices
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import ClusterView, FormView
+from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.utils.authorization import MANAGE
 from monitoring.models import Channel, Notification
 from monitoring.notifications import actions

@@ -11,10 +11,10 @@ from django.shortcuts import get_object_or_404, redirect
 from django.urls import reverse
 from django.utils.translation import gettext as _
 
-from brokers.live.state import State
-from brokers.live.table import clean_page_param, paginate_queryset
-from brokers.ui.base import ClusterView
-from brokers.ui.form_values import parse_filters
+from brokers.framework.live.state import State
+from brokers.framework.live.table import clean_page_param, paginate_queryset
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.form_values import parse_filters
 from brokers.utils.authorization import MANAGE
 from monitoring.models import Channel, Delivery, Notification
 from monitoring.notifications import actions, payload

@@ -9,8 +9,8 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404
 from django.utils.translation import gettext as _
 
-from brokers.live.state import State
-from brokers.ui.base import ClusterView, FormView
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import ClusterView, FormView
 from brokers.utils.authorization import MANAGE
 from monitoring.alerts.views.rule_descriptions import format_labels
 from monitoring.models import Channel, Route

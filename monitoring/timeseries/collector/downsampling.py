@@ -14,7 +14,7 @@ from typing import Final
 from django.db import transaction
 from django.db.models import Min
 
-from brokers.retention.operations import retention_periods
+from brokers.features.retention.operations import retention_periods
 from monitoring.models.series import Block, Collection, LatestValues, Series
 from monitoring.timeseries import latest
 from monitoring.timeseries.block import Grid, decode, encode

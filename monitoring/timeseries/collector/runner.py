@@ -12,7 +12,7 @@ from django.db import DatabaseError, close_old_connections, connection
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.clients import ClientAction
-from brokers.live.watcher import ClusterWatcher
+from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
 from brokers.utils import leases
 from brokers.utils.statistics import total

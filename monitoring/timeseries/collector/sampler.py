@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from brokers.adapters.types import Node, Queue, QueueKey
-from brokers.live.placement import fault_tolerance
-from brokers.live.state import Delta, State, merge
-from brokers.live.watcher import ClusterWatcher
+from brokers.framework.live.placement import fault_tolerance
+from brokers.framework.live.state import Delta, State, merge
+from brokers.framework.live.watcher import ClusterWatcher
 from monitoring.timeseries.block import Grid
 from monitoring.timeseries.block_builder import AGE_METRICS, BlockBuilder, from_stored, to_stored
 from monitoring.timeseries.latest import Columns

@@ -9,9 +9,9 @@ from typing import Final
 from django.http import Http404, HttpRequest, JsonResponse, StreamingHttpResponse
 from django.utils.translation import gettext as _
 
-from brokers.live.charts import Annotation
-from brokers.ui.base import ClusterView
-from brokers.ui.downloads import lines_download
+from brokers.framework.live.charts import Annotation
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.downloads import lines_download
 from brokers.utils import csv_export
 from brokers.utils.authorization import VIEW
 from monitoring.timeseries import store

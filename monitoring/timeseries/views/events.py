@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from django.http import QueryDict
 
-from brokers.live.page import Context, Page, Part, Rows
-from brokers.live.state import State
-from brokers.live.table import PAGE_SIZE, clean_page_param, paginate_queryset
+from brokers.framework.live.page import Context, Page, Part, Rows
+from brokers.framework.live.state import State
+from brokers.framework.live.table import PAGE_SIZE, clean_page_param, paginate_queryset
+from brokers.framework.operations import visible_operations
+from brokers.framework.ui.form_values import format_timestamp
 from brokers.models import Cluster, Event, Operation
-from brokers.operations import visible_operations
-from brokers.ui.form_values import format_timestamp
 from brokers.utils.authorization import VIEW
 from monitoring.alerts.views import filters
 from monitoring.models import Alert

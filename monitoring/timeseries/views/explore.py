@@ -16,7 +16,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.ui.base import ClusterView
+from brokers.framework.ui.base import ClusterView
 from brokers.utils.authorization import VIEW
 from monitoring.alerts.views.rule_descriptions import SUBJECT_KIND_PLURALS, UNIT_LABELS
 from monitoring.models import Series

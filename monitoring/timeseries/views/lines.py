@@ -10,10 +10,10 @@ from typing import Any, Final
 from django.db.models import Q
 from django.urls import reverse
 
-from brokers.live.charts import Annotation
-from brokers.live.colors import series_colors
+from brokers.framework.live.charts import Annotation
+from brokers.framework.live.colors import series_colors
+from brokers.framework.operations import visible_operations
 from brokers.models import Cluster, Event
-from brokers.operations import visible_operations
 from brokers.utils.formatting import UNKNOWN, abbreviate
 from monitoring.alerts.views.filters import visible_alerts
 from monitoring.alerts.views.rule_descriptions import UNIT_FORMATTERS

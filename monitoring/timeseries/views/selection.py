@@ -16,7 +16,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.ui.form_values import format_timestamp, parse_timestamp
+from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
 from monitoring.alerts.views.rule_descriptions import SUBJECT_KIND_PLURALS
 from monitoring.timeseries.metric import METRICS, Metric, Unit
 

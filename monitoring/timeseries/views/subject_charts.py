@@ -9,10 +9,10 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import render
 
-from brokers.live.page import Page
-from brokers.nodes.views.nodes import NodePage
-from brokers.queues.views.pages import BaseQueuePage
-from brokers.ui.base import PageView, build_page
+from brokers.features.nodes.views.nodes import NodePage
+from brokers.features.queues.views.pages import BaseQueuePage
+from brokers.framework.live.page import Page
+from brokers.framework.ui.base import PageView, build_page
 from monitoring.timeseries.subject import subject_of_queue
 from monitoring.timeseries.views.explore import UnitChart, build_charts, time_range_context
 from monitoring.timeseries.views.selection import COMPARISON_PERIODS, RANGES, parse_series_query, parse_time

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from brokers.live.charts import HEIGHT, WIDTH, Annotation, Axes, round_up
+from brokers.framework.live.charts import HEIGHT, WIDTH, Annotation, Axes, round_up
 from monitoring.timeseries.views.lines import SeriesLine, format_value
 from monitoring.timeseries.views.selection import SeriesQuery
 

@@ -8,9 +8,9 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404
 from django.utils.translation import gettext as _
 
-from brokers.live.state import State
-from brokers.ui.base import ClusterView
-from brokers.ui.settings_base import BaseSettingsPage
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.utils.authorization import MANAGE
 from mqconsole.accounts.models import ApiToken
 

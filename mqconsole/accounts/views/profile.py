@@ -18,7 +18,7 @@ from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.translation import gettext as _
 from django.views import View
 
-from brokers.live.locale import time_zone_choices
+from brokers.framework.live.locale import time_zone_choices
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User
 

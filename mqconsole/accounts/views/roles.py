@@ -15,10 +15,10 @@ from django.shortcuts import get_object_or_404
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.live.state import State
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import FormView
+from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import RoleLimit
-from brokers.ui.base import FormView
-from brokers.ui.settings_base import BaseSettingsPage
 from brokers.utils.authorization import MANAGE, OPERATE, READ
 from brokers.utils.name_pattern import EVERYTHING
 from mqconsole.accounts import user_management

@@ -13,10 +13,10 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
 from django.utils.translation import gettext as _
 
-from brokers.live.state import State
-from brokers.ui.base import FormView
-from brokers.ui.form_values import parse_filters
-from brokers.ui.settings_base import BaseSettingsPage
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import FormView
+from brokers.framework.ui.form_values import parse_filters
+from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.utils.authorization import MANAGE
 from mqconsole.accounts import user_management
 from mqconsole.accounts.mfa import FACTOR_TYPES

@@ -15,18 +15,18 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
-from brokers.backups import console_database, deletion
-from brokers.backups.discovery import from_timestamp, read_manifests
-from brokers.backups.keys import Keys
-from brokers.backups.manifest import Manifest, read_manifest
-from brokers.backups.operations.backup import BackUp
-from brokers.backups.store import Store
+from brokers.embedded.supervisor import console_host
 from brokers.environment import env
+from brokers.features.backups import console_database, deletion
+from brokers.features.backups.discovery import from_timestamp, read_manifests
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import Manifest, read_manifest
+from brokers.features.backups.operations.backup import BackUp
+from brokers.features.backups.store import Store
+from brokers.framework.operations import runner, worker
 from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
-from brokers.operations import runner, worker
-from brokers.supervisor import console_host
 from brokers.utils.encrypted_fields import key_id
 from brokers.utils.translatable import gettext as _
 from mqconsole import pre_release_database

@@ -8,7 +8,7 @@ from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import NamedTuple
 
-from brokers.ctl.main import run
+from brokers.embedded.ctl.main import run
 
 
 class Result(NamedTuple):

@@ -15,8 +15,8 @@ from pathlib import Path
 import pika
 import pytest
 
-from brokers.ctl.commands import COMMANDS_BY_TOOL
-from brokers.engine import RABBITMQ_VERSION
+from brokers.embedded.ctl.commands import COMMANDS_BY_TOOL
+from brokers.embedded.engine import RABBITMQ_VERSION
 from mqconsole.paths import SOURCE_ROOT
 from tests.cluster.ctl.runner import Ctl
 from tests.cluster.harness import Cluster, free_port

@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from brokers.engine.control.protocol import ACCESS_REFUSED, ControlError
+from brokers.embedded.engine.control.protocol import ACCESS_REFUSED, ControlError
 from tests.cluster.harness import Cluster
 
 

@@ -18,11 +18,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from brokers.engine import machine_keys
-from brokers.engine.config import ClusterConfig
-from brokers.engine.processes import running_nodes
-from brokers.supervisor import http_api
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor import http_api
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess, is_listening
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready

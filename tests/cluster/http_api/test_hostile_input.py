@@ -7,9 +7,9 @@ import json
 import httpx
 import pytest
 
-from brokers.engine.control.api import MAX_NAME_CHARACTERS
-from brokers.http_api.messages import MAX_ITEM_BYTES
-from brokers.http_api.prometheus.exposition import Exposition
+from brokers.embedded.engine.control.api import MAX_NAME_CHARACTERS
+from brokers.embedded.http_api.messages import MAX_ITEM_BYTES
+from brokers.embedded.http_api.prometheus.exposition import Exposition
 from tests.cluster.harness import Cluster
 
 LARGE = "x" * MAX_ITEM_BYTES

@@ -1,4 +1,4 @@
-"""``python -m brokers.http_api`` with a real node."""
+"""``python -m brokers.embedded.http_api`` with a real node."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import machine_keys
-from brokers.engine.config import ClusterConfig
-from brokers.engine.credentials import Credential
-from brokers.supervisor.rotation import rotate
+from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.credentials import Credential
+from brokers.embedded.supervisor.rotation import rotate
 from tests.cluster.ctl.runner import Ctl
 from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.management_api import running_api

@@ -12,8 +12,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from brokers.http_api.gateway import Gateway
-from brokers.http_api.prometheus.app import MetricsApp
+from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.http_api.prometheus.app import MetricsApp
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.management_api import management_api, running_api
 

@@ -12,8 +12,8 @@ from urllib.parse import quote
 import httpx
 import pika
 
-from brokers.engine.management.client_details import BATCH_SIZE
-from brokers.http_api.gateway import Gateway
+from brokers.embedded.engine.management.client_details import BATCH_SIZE
+from brokers.embedded.http_api.gateway import Gateway
 from tests.cluster.clients import channel_on, connect, wait_until_closed
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.management_api import management_api

@@ -13,7 +13,7 @@ import httpx
 import pytest
 from celery import Celery
 
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.management_api import running_api
 from tests.prerequisites import find_program, skip_loudly

@@ -13,8 +13,8 @@ from django.utils import timezone
 
 from brokers import adapters
 from brokers.adapters.interfaces.administration import Permission, TopicPermission
-from brokers.live import watcher
-from brokers.live.state import Delta
+from brokers.framework.live import watcher
+from brokers.framework.live.state import Delta
 from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.reauthentication import AUTHENTICATED_AT_KEY

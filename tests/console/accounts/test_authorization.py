@@ -14,10 +14,10 @@ from django.test import Client
 from django.urls import path
 from django.utils import timezone
 
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import Plan
+from brokers.framework.ui.base import ClusterView, resolve_live_page
 from brokers.models import Backup, Cluster, Operation, RoleLimit
-from brokers.operations import OPERATION_TYPES, runner, worker
-from brokers.operations.base import Plan
-from brokers.ui.base import ClusterView, resolve_live_page
 from brokers.utils.authorization import MANAGE, OPERATE, READ, VIEW, Access, AccessDenied
 from mqconsole import urls
 from mqconsole.accounts.declared_access import declares_access
@@ -61,7 +61,7 @@ def dead_letter_queue(
     settings.MQ_HOME = tmp_path
     monkeypatch.setattr(fake, "dead_letters", lambda: dead_letters, raising=False)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr("brokers.dead_letters.operations.POLL_INTERVAL_S", 0)
+    monkeypatch.setattr("brokers.features.dead_letters.operations.POLL_INTERVAL_S", 0)
     return dead_letters
 
 

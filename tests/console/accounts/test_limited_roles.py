@@ -16,15 +16,15 @@ from django.http import Http404
 from django.test import Client
 from django.utils import timezone
 
-from brokers.dead_letters.operations import Redrive
-from brokers.live.page import Renderer
-from brokers.messages.operations.publish import PublishMessage
-from brokers.messages.operations.replay import ReplayOperation
+from brokers.features.dead_letters.operations import Redrive
+from brokers.features.messages.operations.publish import PublishMessage
+from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.features.topology.operations import ReleaseDelayed
+from brokers.framework.live.page import Renderer
+from brokers.framework.operations import OPERATION_TYPES, runner, visible_operations
+from brokers.framework.operations.base import OperationType, Plan
+from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation, RoleLimit
-from brokers.operations import OPERATION_TYPES, runner, visible_operations
-from brokers.operations.base import OperationType, Plan
-from brokers.topology.operations import ReleaseDelayed
-from brokers.ui.base import resolve_live_page
 from brokers.utils.authorization import OPERATE, VIEW, Principal
 from brokers.utils.permission_scope import Scope
 from mqconsole.accounts.models import ApiToken, User

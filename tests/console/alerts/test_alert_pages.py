@@ -14,11 +14,11 @@ import pytest
 from django.test import Client
 from django.utils import timezone
 
-from brokers.live.colors import metric_color
-from brokers.live.page import Renderer
-from brokers.live.state import State
+from brokers.framework.live.colors import metric_color
+from brokers.framework.live.page import Renderer
+from brokers.framework.live.state import State
+from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster
-from brokers.ui.base import resolve_live_page
 from monitoring.alerts import actions
 from monitoring.alerts.views.live import find_live_alerts
 from monitoring.models import Alert, AlertChange, Silence

@@ -14,11 +14,11 @@ from django.utils import timezone
 from jsonschema import Draft4Validator
 
 from brokers.adapters.interfaces.administration import User
+from brokers.framework.operations import OPERATION_TYPES, runner
+from brokers.framework.operations.base import Plan
+from brokers.framework.operations.bulk import BackgroundBulkOperation
+from brokers.framework.operations.parameters import parse_parameters
 from brokers.models import Cluster, Operation
-from brokers.operations import OPERATION_TYPES, runner
-from brokers.operations.base import Plan
-from brokers.operations.bulk import BackgroundBulkOperation
-from brokers.operations.parameters import parse_parameters
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.models import User as ConsoleUser
 from mqconsole.api.operations import PUBLIC_OPERATIONS

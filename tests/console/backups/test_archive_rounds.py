@@ -14,13 +14,13 @@ import pytest
 
 from brokers.adapters.entries import QueueState
 from brokers.adapters.errors import ClusterUnavailable
-from brokers.backups.archive import base_snapshots, chunks, log_reader, manifest_writer, scan, writer
-from brokers.backups.archive.manifest import create_archive
-from brokers.backups.archive.recovery import ArchiveReader
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
-from brokers.backups.errors import BackupError
-from brokers.backups.keys import Keys
+from brokers.features.backups.archive import base_snapshots, chunks, log_reader, manifest_writer, scan, writer
+from brokers.features.backups.archive.manifest import create_archive
+from brokers.features.backups.archive.recovery import ArchiveReader
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.keys import Keys
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import Contents, recover_contents, run_generator

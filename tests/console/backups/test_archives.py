@@ -18,18 +18,18 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.errors import RequestRejected
-from brokers.backups.archive import recovery, runner, writer
-from brokers.backups.archive.manifest import Round, read_head
-from brokers.backups.archive.queue_index import Track, Tracks
-from brokers.backups.archive.recovered_queue import FrameList, RecoveredQueue
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.archive.writer import ArchiveStatus
-from brokers.backups.operations import restore_queue
-from brokers.backups.operations.backup import Recovery
+from brokers.features.backups.archive import recovery, runner, writer
+from brokers.features.backups.archive.manifest import Round, read_head
+from brokers.features.backups.archive.queue_index import Track, Tracks
+from brokers.features.backups.archive.recovered_queue import FrameList, RecoveredQueue
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.writer import ArchiveStatus
+from brokers.features.backups.operations import restore_queue
+from brokers.features.backups.operations.backup import Recovery
+from brokers.framework.operations import worker
+from brokers.framework.operations.runner import plan_and_confirm
 from brokers.management.common import ClusterCommand
 from brokers.models import Archive, Backup, Cluster, Operation
-from brokers.operations import worker
-from brokers.operations.runner import plan_and_confirm
 from monitoring.timeseries import backups
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster

@@ -16,13 +16,13 @@ from django.utils import timezone, translation
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.content import Definitions, DelayedExchange
 from brokers.adapters.types import ClusterUpdate, Queue
-from brokers.backups import schedule
-from brokers.backups.operations.backup import BackUp
-from brokers.backups.operations.restore import Restore
-from brokers.backups.store import Store
+from brokers.features.backups import schedule
+from brokers.features.backups.operations.backup import BackUp
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.store import Store
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import Job
 from brokers.models import Backup, BackupSchedule, Cluster, Operation
-from brokers.operations import runner, worker
-from brokers.operations.base import Job
 from mqconsole.audit.models import Event as AuditEvent
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue

@@ -13,17 +13,17 @@ from django.utils import timezone
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.content import Chunk, PositionRanges, SourceKey
-from brokers.backups import consistent_cut, deletion, manifest, schedule, writer
-from brokers.backups.discovery import import_backup
-from brokers.backups.keys import Keys
-from brokers.backups.operations.backup import BackUp
-from brokers.backups.operations.restore import Restore
-from brokers.backups.operations.verify import VerifyBackup
-from brokers.backups.store import Store
+from brokers.features.backups import consistent_cut, deletion, manifest, schedule, writer
+from brokers.features.backups.discovery import import_backup
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.operations.backup import BackUp
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.operations.verify import VerifyBackup
+from brokers.features.backups.store import Store
+from brokers.framework.operations import runner
+from brokers.framework.operations.base import OperationType
 from brokers.management.common import PARTIAL_EXIT_STATUS
 from brokers.models import Backup, BackupSchedule, Cluster, Operation
-from brokers.operations import runner
-from brokers.operations.base import OperationType
 from monitoring.timeseries.backups import backup_metrics
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import MESSAGE, FakeContent, run_to_success

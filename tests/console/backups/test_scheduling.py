@@ -12,8 +12,8 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone
 
-from brokers.backups.archive import runner
-from brokers.live.locale import TIME_ZONE_COOKIE
+from brokers.features.backups.archive import runner
+from brokers.framework.live.locale import TIME_ZONE_COOKIE
 from brokers.models import Archive, Backup, BackupSchedule, Cluster, Operation
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster

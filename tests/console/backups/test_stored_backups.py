@@ -7,13 +7,13 @@ from zipfile import ZipFile
 
 import pytest
 
-from brokers.backups.archive.recovery import ArchiveReader
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.keys import Keys
-from brokers.backups.reader import BackupReader
-from brokers.backups.store import Store
-from brokers.engine.core.queue.entries import split_messages
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.engine.core.queue.entries import split_messages
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.features.backups.archive.recovery import ArchiveReader
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.reader import BackupReader
+from brokers.features.backups.store import Store
 from tests.recovery import recover_contents
 
 

@@ -16,8 +16,8 @@ from django.utils import timezone
 
 from brokers.adapters.health import Health, Link, Partition, StoppedVhost
 from brokers.adapters.types import ClusterUpdate, Node, Queue
-from brokers.live import state as live_state
-from brokers.live.state import State
+from brokers.framework.live import state as live_state
+from brokers.framework.live.state import State
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.models import Alert, Rule

@@ -8,7 +8,7 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.clusters.views.saved_views import MAX_SAVED_VIEWS
+from brokers.features.clusters.views.saved_views import MAX_SAVED_VIEWS
 from brokers.models import Cluster, SavedView
 from tests.console.fakes.cluster import FakeCluster
 

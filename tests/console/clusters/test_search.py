@@ -8,8 +8,8 @@ import pytest
 from django.test import Client
 
 from brokers.adapters.types import DeliveryGate
+from brokers.framework.ui.actions import ACTIONS
 from brokers.models import Cluster
-from brokers.ui.actions import ACTIONS
 from tests.console.fakes.cluster import FakeCluster, queue
 
 

@@ -8,10 +8,10 @@ import pytest
 from django.test import Client
 from django.views import View
 
-from brokers.clusters.forms import ClusterForm
-from brokers.live.watcher import get_watcher
+from brokers.features.clusters.forms import ClusterForm
+from brokers.framework.live.watcher import get_watcher
+from brokers.framework.ui.base import PageView
 from brokers.models import Cluster
-from brokers.ui.base import PageView
 from tests.console.fakes.cluster import FakeCluster
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.url_patterns import path_of, patterns

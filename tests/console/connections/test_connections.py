@@ -6,7 +6,7 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.live.query_cache import QueryCache
+from brokers.framework.live.query_cache import QueryCache
 from brokers.models import Operation
 from tests.console.fakes.clients import channel, connection, consumer
 from tests.console.fakes.cluster import FakeCluster

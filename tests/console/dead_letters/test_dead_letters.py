@@ -15,12 +15,12 @@ from django.test import Client
 from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.interfaces.topology import EffectiveSettings, Policy
-from brokers.dead_letters import operations as dead_letter_operations
-from brokers.dead_letters import views as redrive_view
-from brokers.dead_letters.operations import Discard, Redrive
+from brokers.features.dead_letters import operations as dead_letter_operations
+from brokers.features.dead_letters import views as redrive_view
+from brokers.features.dead_letters.operations import Discard, Redrive
+from brokers.framework.operations import worker
+from brokers.framework.operations.base import Job
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
-from brokers.operations.base import Job
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter

@@ -7,7 +7,7 @@ from django.test import Client
 
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
-from brokers.dead_letters.views import dead_letter_links
+from brokers.features.dead_letters.views import dead_letter_links
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
 

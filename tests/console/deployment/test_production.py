@@ -22,7 +22,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from brokers.supervisor.child import terminate_with_parent
+from brokers.embedded.supervisor.child import terminate_with_parent
 from tests.cluster.harness import free_port
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S, until_ready

@@ -16,10 +16,10 @@ from django.core.management import call_command
 from django.test import Client
 
 from brokers.adapters.types import Node
-from brokers.engine.config import ClusterConfig
-from brokers.http_api.console.signature import SIGNATURE_HEADER
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER
+from brokers.embedded.supervisor.private_files import read_or_create_secret
 from brokers.models import Cluster
-from brokers.supervisor.private_files import read_or_create_secret
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster
 from tests.timeouts import WAIT_TIMEOUT_S

@@ -16,13 +16,13 @@ from django.urls import reverse
 
 from brokers.adapters.types import Fault as Signal
 from brokers.adapters.types import Node, Replica
-from brokers.drills import stages as drill_stages
-from brokers.drills.evidence import Objective
-from brokers.drills.operations import Drill, aggregate_metrics
-from brokers.drills.probes import longest_gap
-from brokers.drills.stages import Fault, StageProgress
+from brokers.features.drills import stages as drill_stages
+from brokers.features.drills.evidence import Objective
+from brokers.features.drills.operations import Drill, aggregate_metrics
+from brokers.features.drills.probes import longest_gap
+from brokers.features.drills.stages import Fault, StageProgress
+from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 
@@ -125,7 +125,7 @@ def create_finished_drill(row: Cluster, **overrides: Any) -> Operation:
 
 
 def confirm_drill(row: Cluster, scope: Mapping[str, Any], fault: str = "pause") -> Operation:
-    from brokers.operations import runner
+    from brokers.framework.operations import runner
 
     params = {**scope, "fault": fault, "objective": OBJECTIVE}
     plan = Drill().plan(row, row.adapter(), Drill().load(params))
@@ -305,7 +305,7 @@ def simulate_worker_crash(operation: Operation, monkeypatch: pytest.MonkeyPatch)
         lease="",
         leased_until=None,
     )
-    monkeypatch.setattr("brokers.operations.worker.enqueue", lambda pk: None)
+    monkeypatch.setattr("brokers.framework.operations.worker.enqueue", lambda pk: None)
 
 
 def test_worker_crash_leaves_no_node_paused(

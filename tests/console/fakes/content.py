@@ -17,8 +17,8 @@ from brokers.adapters.interfaces.content import (
     PositionRanges,
     SourceKey,
 )
+from brokers.framework.operations import worker
 from brokers.models import Operation
-from brokers.operations import worker
 
 MESSAGE = b"\0\x02\0\0\0\x0e" + b"\0\0" + b"\0\x3c" + bytes(12) + b"<script>"
 

@@ -28,7 +28,7 @@ from brokers.adapters.interfaces.logs import (
     QueueSnapshot,
     TopologySnapshot,
 )
-from brokers.engine.core.queue.entries import (
+from brokers.embedded.engine.core.queue.entries import (
     SettleOutcome,
     encode_batch,
     encode_publish,

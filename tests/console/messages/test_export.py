@@ -15,9 +15,9 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.errors import TemporarilyUnavailable
-from brokers.messages.operations import export
+from brokers.features.messages.operations import export
+from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
 from monitoring.tasks import delete_expired_records
 from mqconsole.audit.chain import verify
 from mqconsole.audit.models import Event

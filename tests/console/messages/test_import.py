@@ -22,15 +22,15 @@ from django.utils import timezone
 from brokers.adapters.entries import BlockReader
 from brokers.adapters.exported_messages import encode_exported
 from brokers.adapters.interfaces.content import BatchPosition, SourceKey
-from brokers.engine.control.message_codec import message_to_json, wire_headers_of
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.queue.entries import split_messages
-from brokers.messages import uploads
-from brokers.messages.operations.import_messages import ImportMessages
+from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.queue.entries import split_messages
+from brokers.features.messages import uploads
+from brokers.features.messages.operations.import_messages import ImportMessages
+from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
-from brokers.operations import runner, worker
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent

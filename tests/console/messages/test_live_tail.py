@@ -11,10 +11,10 @@ from django.core.exceptions import PermissionDenied
 from django.test import Client
 
 from brokers.adapters.interfaces.tails import Tail, TailBatch
-from brokers.live.page import Renderer
-from brokers.messages.tail_session import MAX_SESSIONS, MAX_SESSIONS_PER_USER, SessionSlots
+from brokers.features.messages.tail_session import MAX_SESSIONS, MAX_SESSIONS_PER_USER, SessionSlots
+from brokers.framework.live.page import Renderer
+from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster
-from brokers.ui.base import resolve_live_page
 from monitoring.websockets.hub import Hub
 from mqconsole.accounts.models import User
 from tests.console.accounts.test_authorization import message_events

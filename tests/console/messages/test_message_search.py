@@ -8,7 +8,7 @@ from django.test import Client
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.interfaces.retained import History, OutcomeFilter
 from brokers.adapters.types import QueueKey
-from brokers.dead_letters.operations import Redrive
+from brokers.features.dead_letters.operations import Redrive
 from brokers.models import Cluster
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
@@ -47,7 +47,7 @@ def test_search_covers_the_whole_history_of_all_queues(
 def test_search_resumes_where_it_stopped(
     viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("brokers.clusters.views.search.BATCH_SIZE", 1)
+    monkeypatch.setattr("brokers.features.clusters.views.search.BATCH_SIZE", 1)
     html = viewer.get(SEARCH_URL, {"search": "order=4711"}).content.decode()
     assert "in a" in html
     assert "in b" not in html

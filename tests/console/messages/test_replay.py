@@ -28,9 +28,9 @@ from brokers.adapters.interfaces.retained import (
     TimelineBucket,
 )
 from brokers.adapters.types import QueueKey
-from brokers.messages.operations.replay import ReplayOperation, parse_headers
+from brokers.features.messages.operations.replay import ReplayOperation, parse_headers
+from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 
@@ -182,8 +182,8 @@ def retained(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeRetained
     fake_retained = FakeRetained()
     monkeypatch.setattr(fake, "retained", lambda: fake_retained, raising=False)
     monkeypatch.setattr(worker, "enqueue", lambda pk: None)
-    monkeypatch.setattr("brokers.messages.operations.replay.POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr("brokers.messages.operations.replay.NODE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("brokers.features.messages.operations.replay.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("brokers.features.messages.operations.replay.NODE_TIMEOUT_S", 0.0)
     return fake_retained
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown
 from brokers.adapters.interfaces.retained import Replay
-from brokers.messages.operations import replay
-from brokers.messages.operations.replay import ReplayOperation
-from brokers.operations.base import Job
+from brokers.features.messages.operations import replay
+from brokers.features.messages.operations.replay import ReplayOperation
+from brokers.framework.operations.base import Job
 from tests.console.fakes.cluster import FakeCluster, node
 
 PARAMS = {"vhost": "/", "name": "orders", "first": 0, "end": 10, "to_queue": "copies", "replay": "one"}

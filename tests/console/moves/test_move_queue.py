@@ -21,12 +21,12 @@ from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
-from brokers.engine.control.definitions import SECTIONS
+from brokers.embedded.engine.control.definitions import SECTIONS
+from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
+from brokers.features.moves.planning import delivery_limit_warnings
+from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.models import Cluster, RoleLimit
-from brokers.moves import shovels as move_shovels
-from brokers.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
-from brokers.moves.planning import delivery_limit_warnings
-from brokers.operations.base import Job, Plan, Step, refuse_if
 from brokers.utils.authorization import OPERATE, AccessDenied
 from brokers.utils.safe_http import Response
 from mqconsole.accounts.models import User

@@ -7,8 +7,8 @@ import pytest
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
+from brokers.features.moves.operations.to_quorum import ConvertToQuorum
 from brokers.models import Cluster
-from brokers.moves.operations.to_quorum import ConvertToQuorum
 from tests.console.fakes.cluster import FakeCluster, queue
 
 POLICIES = [

@@ -12,10 +12,10 @@ from django.utils import timezone
 
 from brokers.adapters.errors import OutcomeUnknown, RequestRejected
 from brokers.adapters.types import Replica
+from brokers.features.nodes.operations.leadership import Failover
+from brokers.framework.operations import runner
+from brokers.framework.operations.base import Plan
 from brokers.models import Cluster, Operation
-from brokers.nodes.operations.leadership import Failover
-from brokers.operations import runner
-from brokers.operations.base import Plan
 from mqconsole import translations
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue

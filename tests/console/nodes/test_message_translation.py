@@ -8,7 +8,7 @@ import pytest
 from django.utils.translation import override
 
 from brokers.adapters.embedded.texts import translatable
-from brokers.engine.control.text_codes import TEMPLATES, CodedText, TextCode, coded_text
+from brokers.embedded.engine.control.text_codes import TEMPLATES, CodedText, TextCode, coded_text
 
 
 @pytest.mark.parametrize("code", TextCode)

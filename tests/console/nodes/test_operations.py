@@ -14,10 +14,10 @@ from django.test import Client, override_settings
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.nodes import Process
 from brokers.adapters.types import Queue, Replica
+from brokers.features.nodes.operations import membership
+from brokers.framework.operations import OPERATION_TYPES, cluster_checks, runner, worker
+from brokers.framework.operations.base import BackgroundOperation, Job, Plan, Step
 from brokers.models import Cluster, Operation
-from brokers.nodes.operations import membership
-from brokers.operations import OPERATION_TYPES, cluster_checks, runner, worker
-from brokers.operations.base import BackgroundOperation, Job, Plan, Step
 from monitoring.timeseries.live import CLUSTER, compute_metrics
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, node, queue
@@ -31,7 +31,7 @@ CLUSTER_URL = "/clusters/local/"
 def _no_polling_delay(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     cache.clear()
     for module in ("leadership", "membership", "maintenance", "upgrade"):
-        monkeypatch.setattr(f"brokers.nodes.operations.{module}.POLL_INTERVAL_S", 0)
+        monkeypatch.setattr(f"brokers.features.nodes.operations.{module}.POLL_INTERVAL_S", 0)
     yield
     cache.clear()
 

@@ -12,12 +12,12 @@ from django.test import Client
 
 from brokers.adapters.interfaces.nodes import Process
 from brokers.adapters.types import ClusterUpdate, Queue, Replica
-from brokers.clusters.views.overview import OverviewPage
-from brokers.live import placement
-from brokers.live.state import State
+from brokers.features.clusters.views.overview import OverviewPage
+from brokers.features.nodes.views.replicas import ReplicasPage
+from brokers.features.queues.views.lag import Lag
+from brokers.framework.live import placement
+from brokers.framework.live.state import State
 from brokers.models import Cluster
-from brokers.nodes.views.replicas import ReplicasPage
-from brokers.queues.views.lag import Lag
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
 CLUSTER_URL = "/clusters/local/"

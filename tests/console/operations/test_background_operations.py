@@ -17,10 +17,10 @@ from django.utils import timezone
 from brokers import models
 from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
+from brokers.framework.operations.parameters import Parameters
 from brokers.models import Operation
-from brokers.operations import OPERATION_TYPES, runner, worker
-from brokers.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
-from brokers.operations.parameters import Parameters
 from brokers.utils import leases
 from tests.timeouts import until
 
@@ -378,7 +378,7 @@ def test_operation_stays_waiting_when_its_task_cannot_be_sent(
     def refused(*args: Any, **options: Any) -> None:
         raise ConnectionRefusedError
 
-    monkeypatch.setattr("brokers.operations.worker.current_app.send_task", refused)
+    monkeypatch.setattr("brokers.framework.operations.worker.current_app.send_task", refused)
     worker.enqueue(operation.pk)
     assert worker.unclaimed_operations() == [operation.pk]
 

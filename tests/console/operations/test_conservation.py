@@ -10,7 +10,7 @@ from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.queue_behavior import QueueBehavior
 from brokers.adapters.rabbitmq.policies import behavior_in
 from brokers.adapters.types import Queue
-from brokers.operations.conservation import Tally, Transfer, preflight, reconcile
+from brokers.framework.operations.conservation import Tally, Transfer, preflight, reconcile
 
 
 def queue(type: str = "classic", present: int | None = 0, **arguments: Any) -> Queue:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
+from brokers.framework.operations import OPERATION_TYPES
 from brokers.management.common import parameters_from_options
 from brokers.models import Cluster, Operation
-from brokers.operations import OPERATION_TYPES
 from mqconsole import cli
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster

@@ -8,10 +8,10 @@ import pytest
 from django.http import QueryDict
 from django.urls import get_resolver
 
-from brokers.operations import OPERATION_TYPES
-from brokers.operations.parameters import parse_parameters
-from brokers.ui.operation_dialog import OperationView
-from brokers.ui.parameter_forms import inputs_of, read_form
+from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.ui.operation_dialog import OperationView
+from brokers.framework.ui.parameter_forms import inputs_of, read_form
 
 QUEUE = {"vhost": "/", "name": "orders"}
 

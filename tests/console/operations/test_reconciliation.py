@@ -11,9 +11,15 @@ from brokers.adapters.interfaces.topology import Overflow, Policy
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.policies import behavior_in
 from brokers.adapters.types import Queue
+from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.operations.conservation import (
+    Transfer,
+    baseline_of,
+    count_retained,
+    preflight,
+    reconcile,
+)
 from brokers.models import Cluster
-from brokers.operations import OPERATION_TYPES
-from brokers.operations.conservation import Transfer, baseline_of, count_retained, preflight, reconcile
 from brokers.utils.authorization import READ
 from tests.console.operations.test_conservation import behavior, queue
 

@@ -10,12 +10,12 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 
 from brokers.adapters.errors import ClusterUnavailable, RequestRejected
+from brokers.features.nodes.operations.leadership import Failover
+from brokers.framework.operations import OPERATION_TYPES, runner, verification
+from brokers.framework.operations.conservation import MessageTransfer
+from brokers.framework.operations.risks import Risk
 from brokers.management.common import PARTIAL_EXIT_STATUS
 from brokers.models import Cluster, Operation
-from brokers.nodes.operations.leadership import Failover
-from brokers.operations import OPERATION_TYPES, runner, verification
-from brokers.operations.conservation import MessageTransfer
-from brokers.operations.risks import Risk
 from tests.console.dialogs import confirm, risk_values
 
 ORDERS: Final = {"vhost": "/", "name": "orders"}

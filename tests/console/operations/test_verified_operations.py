@@ -16,12 +16,12 @@ from brokers.adapters.interfaces.administration import Permission, TopicPermissi
 from brokers.adapters.interfaces.nodes import DrainStatus, Process
 from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
 from brokers.adapters.types import DeliveryGate, LeadershipTransfer, QueueKey, Replica
+from brokers.features.nodes.operations import leadership, maintenance
+from brokers.framework.operations import OPERATION_TYPES, bulk, cluster_checks, runner, worker
+from brokers.framework.operations.base import PreconditionFailed, with_secret
+from brokers.framework.operations.parameters import parse_parameters
 from brokers.management.common import run_operation
 from brokers.models import Cluster, Operation
-from brokers.nodes.operations import leadership, maintenance
-from brokers.operations import OPERATION_TYPES, bulk, cluster_checks, runner, worker
-from brokers.operations.base import PreconditionFailed, with_secret
-from brokers.operations.parameters import parse_parameters
 from tests.console.dialogs import confirm
 from tests.console.fakes.clients import connection
 from tests.console.fakes.cluster import FakeCluster, node, queue

@@ -11,11 +11,11 @@ from django.urls import reverse
 
 from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.types import QueueKey
+from brokers.features.queues.operations import Purge
+from brokers.framework.operations import worker
+from brokers.framework.operations.base import Job
+from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, Effect
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
-from brokers.operations.base import Job
-from brokers.operations.bulk import Action, BackgroundBulkOperation, Effect
-from brokers.queues.operations import Purge
 from tests.console.fakes.cluster import FakeCluster, queue
 
 PURGE_URL = reverse("queues-purge", args=("local",))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate
-from brokers.backups.errors import BackupError
-from brokers.backups.renaming import Renaming
-from brokers.live import placement
-from brokers.live.state import State
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.renaming import Renaming
+from brokers.framework.live import placement
+from brokers.framework.live.state import State
 from brokers.models import Cluster
 from monitoring.alerts.views import live
 from monitoring.timeseries.live import CLUSTER, compute_metrics

@@ -13,11 +13,11 @@ from django.test import Client
 
 from brokers.adapters.interfaces.topology import Binding, EffectiveSettings, Policy, PolicyCandidate, Setting
 from brokers.adapters.types import Queue, Replica
-from brokers.live.history import RecentSamples, Sample
-from brokers.live.state import State
+from brokers.features.queues.views.lag import Lag, LagPage, growth_rate
+from brokers.features.queues.views.pages import QueuesPage
+from brokers.framework.live.history import RecentSamples, Sample
+from brokers.framework.live.state import State
 from brokers.models import Cluster
-from brokers.queues.views.lag import Lag, LagPage, growth_rate
-from brokers.queues.views.pages import QueuesPage
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.ui.test_pages import get_html, plain_text, queue_names

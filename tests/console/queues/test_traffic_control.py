@@ -13,12 +13,12 @@ from django.urls import reverse
 from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGroups
 from brokers.adapters.rabbitmq.unsupported import UNSUPPORTED_REASONS
 from brokers.adapters.types import DeliveryGate
+from brokers.features.moves.planning import move_refusal
+from brokers.framework.operations import OPERATION_TYPES, worker
+from brokers.framework.operations.base import Plan
+from brokers.framework.operations.bulk import MAX_INLINE_QUEUES
+from brokers.framework.operations.parameters import parse_parameters
 from brokers.models import Cluster, Operation
-from brokers.moves.planning import move_refusal
-from brokers.operations import OPERATION_TYPES, worker
-from brokers.operations.base import Plan
-from brokers.operations.bulk import MAX_INLINE_QUEUES
-from brokers.operations.parameters import parse_parameters
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 

@@ -11,10 +11,10 @@ from django.urls import reverse
 from django.utils import timezone
 
 from brokers.adapters.types import LeaderChange
-from brokers.live.page import RecentActivity
+from brokers.features.queues.operations import Purge
+from brokers.framework.live.page import RecentActivity
+from brokers.framework.operations.runner import confirm, run
 from brokers.models import BackupQueue, Cluster, Event, Operation
-from brokers.operations.runner import confirm, run
-from brokers.queues.operations import Purge
 from monitoring import heartbeats
 from monitoring.alerts import evaluation
 from monitoring.models import Alert, AlertChange, Channel, Notification, Route, Series

@@ -10,8 +10,8 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
+from brokers.features.retention.operations import RULES, retention_period, retention_periods, save_retention
 from brokers.models import Cluster, Event, Operation
-from brokers.retention.operations import RULES, retention_period, retention_periods, save_retention
 from monitoring.tasks import delete_expired_records
 from mqconsole.audit.models import Event as AuditEvent
 from tests.console.fakes.cluster import FakeCluster

@@ -22,7 +22,7 @@ from django.test import Client, RequestFactory
 from django.urls import reverse
 from django.utils.http import urlsafe_base64_encode
 
-from brokers.backups.console_database import write_copy
+from brokers.features.backups.console_database import write_copy
 from brokers.models import Cluster, Operation
 from brokers.utils.encrypted_fields import MASK, DecryptionError, decrypt, encrypt, mask_secrets
 from mqconsole.accounts import reauthentication

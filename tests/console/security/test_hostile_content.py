@@ -13,9 +13,9 @@ from django.http import QueryDict
 from django.test import Client
 from django.urls import reverse
 
-from brokers.live.page import Renderer
+from brokers.features.queues.views.pages import QueuesPage
+from brokers.framework.live.page import Renderer
 from brokers.models import Cluster, Operation
-from brokers.queues.views.pages import QueuesPage
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 

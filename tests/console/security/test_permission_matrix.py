@@ -16,8 +16,8 @@ from django.http import HttpResponseForbidden
 from django.test import Client
 from django.urls import URLPattern
 
+from brokers.framework.ui.base import PageView
 from brokers.models import Cluster, Operation
-from brokers.ui.base import PageView
 from brokers.utils.authorization import MANAGE, OPERATE
 from monitoring.alerts.views.active import CHANGE_RULES
 from mqconsole.accounts.models import ApiToken, User

@@ -13,7 +13,7 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.engine.safe_log import LineFormatter
+from brokers.embedded.engine.safe_log import LineFormatter
 from brokers.models import Cluster
 from brokers.utils import trace_context
 from mqconsole.audit.models import Event
@@ -116,7 +116,7 @@ def test_error_page_shows_the_request_id(
     def broken(*args: object) -> None:
         raise RuntimeError("an error of the console")
 
-    monkeypatch.setattr("brokers.ui.base.PageView.get", broken)
+    monkeypatch.setattr("brokers.framework.ui.base.PageView.get", broken)
     operator.raise_request_exception = False
     response = operator.get(reverse("overview", args=("local",)), headers={"X-Request-ID": "request-0002"})
     assert response.status_code == 500

@@ -12,7 +12,7 @@ from django.utils import translation
 
 from brokers.adapters.interfaces.clients import ClientAction
 from brokers.adapters.types import LeaderChange
-from brokers.engine.control.rows import ChangeAction, ChangedResource
+from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
 from brokers.models import Cluster, Event
 from monitoring.timeseries.collector import events
 from monitoring.timeseries.views.events import CollapsedEvents, collapse_minor_events

@@ -9,8 +9,8 @@ from django.test import Client
 
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Exchange
+from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
-from brokers.operations import worker
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.messages import message

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.adapters.types import ClusterUpdate
-from brokers.live import charts
-from brokers.live.history import SAMPLE_INTERVAL_S, WINDOW_S, RecentSamples, Sample
-from brokers.live.state import State
+from brokers.framework.live import charts
+from brokers.framework.live.history import SAMPLE_INTERVAL_S, WINDOW_S, RecentSamples, Sample
+from brokers.framework.live.state import State
 from brokers.templatetags import formatting as templatetag_formatting
 from brokers.utils import formatting
 from brokers.utils.naming import NameConverter, dom_id

@@ -15,11 +15,11 @@ from django.utils import timezone
 from django.utils.html import escape
 
 from brokers.adapters.interfaces.topology import Exchange
-from brokers.live.locale import Locale, time_zone_from_cookies
-from brokers.live.page import Renderer
-from brokers.live.table import Column, Table, paginate
+from brokers.features.queues.views.pages import QueuesPage
+from brokers.framework.live.locale import Locale, time_zone_from_cookies
+from brokers.framework.live.page import Renderer
+from brokers.framework.live.table import Column, Table, paginate
 from brokers.models import Cluster, Event, Operation
-from brokers.queues.views.pages import QueuesPage
 from brokers.templatetags import formatting
 from monitoring.websockets.hub import Hub
 from mqconsole import translations

@@ -14,11 +14,11 @@ from django.utils.translation import override
 
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.errors import RequestRejected
-from brokers.engine.control.text_codes import TextCode, coded_text
+from brokers.embedded.engine.control.text_codes import TextCode, coded_text
+from brokers.features.nodes.operations.leadership import Failover
+from brokers.features.operation_log.views import filter_operations
+from brokers.framework.operations import runner
 from brokers.models import Cluster, Operation
-from brokers.nodes.operations.leadership import Failover
-from brokers.operation_log.views import filter_operations
-from brokers.operations import runner
 from brokers.utils.translatable import SOURCE_SEPARATOR
 from brokers.utils.translatable import gettext as _
 from mqconsole.audit import chain

@@ -5,7 +5,7 @@ from urllib.parse import quote
 import pytest
 from django.test import Client
 
-from brokers.live.locale import time_zone_from_cookies
+from brokers.framework.live.locale import time_zone_from_cookies
 from brokers.models import Cluster
 
 

@@ -20,13 +20,13 @@ from django.test import Client
 from django.views import View as DjangoView
 
 from brokers import adapters
-from brokers.live.locale import Locale
-from brokers.live.page import Renderer
-from brokers.live.state import Delta, State
+from brokers.features.queues.views.pages import QueuePage, QueuesPage
+from brokers.framework.live.locale import Locale
+from brokers.framework.live.page import Renderer
+from brokers.framework.live.state import Delta, State
+from brokers.framework.ui.base import PageView, resolve_live_page
 from brokers.models import Cluster, Operation
-from brokers.queues.views.pages import QueuePage, QueuesPage
 from brokers.templatetags.formatting import queue_id
-from brokers.ui.base import PageView, resolve_live_page
 from monitoring.websockets import guard as guard_module
 from monitoring.websockets import hub as hub_module
 from monitoring.websockets.hub import Hub, Subscription, View

@@ -11,10 +11,10 @@ from django.http import Http404
 from django.utils import timezone
 
 from brokers.adapters.types import ClusterUpdate
-from brokers.live.page import Context, Page, Part, Renderer
-from brokers.live.state import Delta, State, merge
+from brokers.framework.live.page import Context, Page, Part, Renderer
+from brokers.framework.live.state import Delta, State, merge
+from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation
-from brokers.ui.base import resolve_live_page
 from mqconsole.accounts.models import User
 from tests.console.alert_factories import create_node_down_alert
 from tests.console.fakes.cluster import node, queue

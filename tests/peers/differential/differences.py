@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from tests.peers.differential.programs import Publish, Step
 from tests.peers.differential.session import Message, Observation
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.properties import BasicProperties
-from brokers.engine.core.amqp.table import Table
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.amqp.table import Table
 
 QUEUES = ("q1", "q2", "dead")
 TARGETS = QUEUES[:2]

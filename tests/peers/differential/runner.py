@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
-from brokers.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp import methods as m
 from tests.peers.differential.differences import Mismatch, explain
 from tests.peers.differential.programs import EXCHANGES, QUEUES, Step
 from tests.peers.differential.session import Session

@@ -5,10 +5,15 @@ from __future__ import annotations
 import socket
 from dataclasses import dataclass, field, replace
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
-from brokers.engine.core.amqp.frames import FRAME, content_frames, method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, body_size, decode_properties, encode_header
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.frames import FRAME, content_frames, method_frame
+from brokers.embedded.engine.core.amqp.properties import (
+    BasicProperties,
+    body_size,
+    decode_properties,
+    encode_header,
+)
 from tests.peers.differential.programs import CHANNELS, QUEUES, Publish, Settle, Step
 from tests.timeouts import WAIT_TIMEOUT_S
 

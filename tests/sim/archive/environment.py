@@ -13,11 +13,11 @@ from typing import Self
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.logs import EmbeddedLogs
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.errors import StoreFailed, StoreUnavailable
-from brokers.backups.store import Store
-from brokers.engine.control import api
-from brokers.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.errors import StoreFailed, StoreUnavailable
+from brokers.features.backups.store import Store
 from tests.sim.system import threads
 from tests.sim.system.loop import owner
 from tests.sim.system.world import World

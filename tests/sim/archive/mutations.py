@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from brokers.backups.archive import coverage, manifest_writer, recovery, scan, writer
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.store import Store
-from brokers.engine.node.queues import replicas
+from brokers.embedded.engine.node.queues import replicas
+from brokers.features.backups.archive import coverage, manifest_writer, recovery, scan, writer
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.store import Store
 from tests.sim.system.machine import patch_attributes
 
 BUGS: dict[str, Callable[[], None]] = {}

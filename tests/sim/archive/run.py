@@ -13,12 +13,19 @@ from typing import cast
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.backups.archive import base_snapshots, coverage, log_reader, manifest_writer, scan, writer
-from brokers.backups.archive.manifest import create_archive
-from brokers.backups.archive.recovery import ArchiveReader
-from brokers.backups.archive.store import ArchiveStore
-from brokers.backups.errors import BackupError
-from brokers.backups.keys import Keys
+from brokers.features.backups.archive import (
+    base_snapshots,
+    coverage,
+    log_reader,
+    manifest_writer,
+    scan,
+    writer,
+)
+from brokers.features.backups.archive.manifest import create_archive
+from brokers.features.backups.archive.recovery import ArchiveReader
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.keys import Keys
 from tests.recovery import recover_contents
 from tests.sim.archive.environment import Executor, FaultyStore, Killed, Source
 from tests.sim.archive.workload import QUEUES, Workload

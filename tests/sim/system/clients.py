@@ -7,7 +7,7 @@ import struct
 from collections.abc import Callable
 from typing import Any, cast
 
-from brokers.engine.core.amqp.table import encode_table
+from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.bench.rawclient import START_OK, TUNE_OK, long, method, publish, short, split
 
 HEADER, BODY = 2, 3

@@ -133,7 +133,7 @@ class GateTraffic(Traffic):
 
     async def _call(self, method: str, queue: str) -> None:
         """Call a control method until it succeeds, and until no failed attempt can take effect any more."""
-        from brokers.engine.control.protocol import ControlError
+        from brokers.embedded.engine.control.protocol import ControlError
 
         world = self._world
         deadline = world.deadline()

@@ -40,7 +40,7 @@ def install_simulation(loop: Loop, rng: random.Random) -> None:
         },
     )
     for name, changes in _engine_patches(rng).items():
-        patch_attributes(importlib.import_module(f"brokers.engine.{name}"), changes)
+        patch_attributes(importlib.import_module(f"brokers.embedded.engine.{name}"), changes)
 
 
 def patch_attributes(target: object, changes: dict[str, Any]) -> None:
@@ -87,8 +87,8 @@ def _statvfs(folder: object) -> SimpleNamespace:
 
 def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
     """Return the attributes to patch in the engine, by module."""
-    from brokers.engine.node.cluster.peers import PeerLink
-    from brokers.engine.node.listeners.amqp import AmqpSocket
+    from brokers.embedded.engine.node.cluster.peers import PeerLink
+    from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
     from tests.power_loss import TracingDisk
 
     class Disk(TracingDisk):

@@ -19,14 +19,14 @@ def bug(plant: Callable[[], None]) -> Callable[[], None]:
 
 @bug
 def node_with_lost_disk_votes() -> None:
-    from brokers.engine.node.cluster.replication import Replication
+    from brokers.embedded.engine.node.cluster.replication import Replication
 
     patch_attributes(Replication, {"_mark_log_outdated": lambda replication, boot, position: None})
 
 
 @bug
 def follower_snapshots_during_snapshot_install() -> None:
-    from brokers.engine.core.raft.group import Group
+    from brokers.embedded.engine.core.raft.group import Group
 
     original = Group.make_snapshot
 
@@ -40,15 +40,15 @@ def follower_snapshots_during_snapshot_install() -> None:
 
 @bug
 def ttl_uses_wall_clock() -> None:
-    from brokers.engine.node.clocks import SteadyClock
+    from brokers.embedded.engine.node.clocks import SteadyClock
 
     patch_attributes(SteadyClock, {"now": lambda clock: int(time.time() * 1000)})
 
 
 @bug
 def broken_links_count_toward_delivery_limit() -> None:
-    from brokers.engine.core.session.attachments import Attachments
-    from brokers.engine.core.session.settlements import ReturnReason
+    from brokers.embedded.engine.core.session.attachments import Attachments
+    from brokers.embedded.engine.core.session.settlements import ReturnReason
 
     original = Attachments._remove_consumer
 
@@ -60,14 +60,14 @@ def broken_links_count_toward_delivery_limit() -> None:
 
 @bug
 def paused_leader_delivers_without_confirming_leadership() -> None:
-    from brokers.engine.core.session.leader import LeadershipCheck
+    from brokers.embedded.engine.core.session.leader import LeadershipCheck
 
     patch_attributes(LeadershipCheck, {"is_confirmed": True, "needs_entry": False})
 
 
 @bug
 def removed_replicas_are_not_deleted() -> None:
-    from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
+    from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 
     async def check(replicas: SurplusReplicas) -> None:
         return
@@ -77,7 +77,7 @@ def removed_replicas_are_not_deleted() -> None:
 
 @bug
 def queues_are_never_snapshotted() -> None:
-    from brokers.engine.node.queues.replicas import DurableReplica
+    from brokers.embedded.engine.node.queues.replicas import DurableReplica
 
     patch_attributes(DurableReplica, {"wants_snapshot": lambda replica, now: False})
 
@@ -85,7 +85,7 @@ def queues_are_never_snapshotted() -> None:
 @bug
 def new_leader_forgets_the_gate() -> None:
     """Needs ``--workload gates``."""
-    from brokers.engine.core.queue.gate import Gate
+    from brokers.embedded.engine.core.queue.gate import Gate
 
     original = Gate.__init__
     patch_attributes(Gate, {"__init__": lambda gate, record, last_delivery_at: original(gate)})
@@ -94,7 +94,7 @@ def new_leader_forgets_the_gate() -> None:
 @bug
 def new_leader_releases_the_groups_of_unacked_messages() -> None:
     """Needs ``--workload groups``."""
-    from brokers.engine.core.queue.groups import GroupScheduler
+    from brokers.embedded.engine.core.queue.groups import GroupScheduler
 
     patch_attributes(GroupScheduler, {"on_claimed": GroupScheduler.on_removed})
 
@@ -102,14 +102,14 @@ def new_leader_releases_the_groups_of_unacked_messages() -> None:
 @bug
 def leader_uses_outdated_settings() -> None:
     """Needs ``--workload recovery``."""
-    from brokers.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.queues.manager import Queues
 
     patch_attributes(Queues, {"has_outdated_settings": lambda queues, group: False})
 
 
 @bug
 def commits_without_replication() -> None:
-    from brokers.engine.core.raft.group import Group
+    from brokers.embedded.engine.core.raft.group import Group
 
     original = Group.on_entries_durable
 

@@ -18,9 +18,9 @@ MESSAGES = 20
 
 
 async def run(world: World, scenario: str) -> None:
-    from brokers.engine.core.metadata import commands
-    from brokers.engine.core.metadata.policies import Policy
-    from brokers.engine.node.cluster import snapshots
+    from brokers.embedded.engine.core.metadata import commands
+    from brokers.embedded.engine.core.metadata.policies import Policy
+    from brokers.embedded.engine.node.cluster import snapshots
     from tests.sim.system.clients import Client
 
     async def connect(name: str) -> Client:

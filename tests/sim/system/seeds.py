@@ -29,7 +29,7 @@ def run_seeds(seeds: range, run_seed: RunSeed, rng: random.Random, folder: Path 
     failures: dict[str, list[int]] = defaultdict(list)
     children: dict[int, int] = {}
     # ``World`` imports this lazily, which would cost each child as much as a short run.
-    importlib.import_module("brokers.engine.node_process")
+    importlib.import_module("brokers.embedded.engine.node_process")
     # Garbage collection would run finalizers at times that depend on what the parent did before the fork.
     gc.disable()
     with tempfile.TemporaryDirectory(dir=folder) as name:

@@ -70,7 +70,7 @@ def set_thresholds(seed: int | None) -> dict[str, float]:
     """Set the thresholds of ``seed``, or the usual ones for None. Return those that are not the usual ones."""
     unusual: dict[str, float] = {}
     for module_name, thresholds in THRESHOLDS.items():
-        module = importlib.import_module(f"brokers.engine.{module_name}")
+        module = importlib.import_module(f"brokers.embedded.engine.{module_name}")
         fields_by_class: dict[str, dict[str, float]] = defaultdict(dict)
         for name, (value, *others) in thresholds.items():
             # Each threshold has its own generator, so that a new threshold does not change the others.

@@ -11,17 +11,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from brokers.engine.config import ClusterConfig
+from brokers.embedded.engine.config import ClusterConfig
 from tests.sim.system.faults import FaultInjector
 from tests.sim.system.loop import Loop, Process, T, owner
 from tests.sim.system.network import Network
 from tests.sim.system.traffic import Traffic, Violation
 
 if TYPE_CHECKING:
-    from brokers.engine.core.raft.records import Snapshot
-    from brokers.engine.management.api import NodeApi
-    from brokers.engine.node.queues.replicas import QueueReplica
-    from brokers.engine.node_process import Node
+    from brokers.embedded.engine.core.raft.records import Snapshot
+    from brokers.embedded.engine.management.api import NodeApi
+    from brokers.embedded.engine.node.queues.replicas import QueueReplica
+    from brokers.embedded.engine.node_process import Node
 
 PORT = 10_000
 MAX_IDLE_LOG_BYTES = 4 << 20
@@ -125,8 +125,8 @@ class World:
         self.loop.call_soon(self._boot, name, context=context)
 
     def _boot(self, name: str) -> None:
-        from brokers.engine.node_process import Node
-        from brokers.engine.storage.errors import LogFull
+        from brokers.embedded.engine.node_process import Node
+        from brokers.embedded.engine.storage.errors import LogFull
 
         try:
             node = self.nodes[name] = Node(self.config, self.config.node(name), self.loop.as_event_loop)
@@ -210,7 +210,7 @@ class World:
 
     async def call(self, method: str, params: Mapping[str, object], names: Sequence[str] = ()) -> object:
         """Call a control method on one of ``names``, or on any node, retrying until it succeeds."""
-        from brokers.engine.control.protocol import ControlError
+        from brokers.embedded.engine.control.protocol import ControlError
 
         deadline_s = self.deadline()
         while True:
@@ -228,7 +228,7 @@ class World:
 
     async def compare_replicas(self) -> None:
         """Check that all replicas have converged to the same state."""
-        from brokers.engine.node.queues.scrub import replicated_state
+        from brokers.embedded.engine.node.queues.scrub import replicated_state
 
         await self.until(self.is_in_sync, "all replicas are in sync")
         await self.until(

@@ -18,7 +18,7 @@ from brokers.adapters.errors import (
 )
 from brokers.adapters.interfaces.administration import Administration, Permission, TopicPermission
 from brokers.adapters.interfaces.topology import Policy
-from brokers.engine.control import api
+from brokers.embedded.engine.control import api
 
 VHOST: Final = ".."
 """A name that a URL cannot address."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.live.charts import HEIGHT, WIDTH, Annotation
+from brokers.framework.live.charts import HEIGHT, WIDTH, Annotation
 from monitoring.alerts.views.chart import draw
 
 

@@ -14,13 +14,19 @@ import pytest
 import zstandard
 
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.backups import parts
-from brokers.backups.errors import BackupError
-from brokers.backups.keys import Keys
-from brokers.backups.manifest import DEFINITIONS_FILE, FORMAT_VERSION, MANIFEST_FILE, Manifest, SavedQueue
-from brokers.backups.parts import MessageDigest
-from brokers.backups.reader import BackupReader, regroup_blocks
-from brokers.backups.store import Store
+from brokers.features.backups import parts
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import (
+    DEFINITIONS_FILE,
+    FORMAT_VERSION,
+    MANIFEST_FILE,
+    Manifest,
+    SavedQueue,
+)
+from brokers.features.backups.parts import MessageDigest
+from brokers.features.backups.reader import BackupReader, regroup_blocks
+from brokers.features.backups.store import Store
 
 NAME = "local-20260101-000000-abcd"
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from brokers.adapters.interfaces.content import DELAYED
-from brokers.backups.errors import BackupError
-from brokers.backups.renaming import Renaming, parse_lines, parse_rule
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.renaming import Renaming, parse_lines, parse_rule
 
 DEFINITIONS: dict[str, list[dict[str, Any]]] = {
     "vhosts": [{"name": "/"}, {"name": "shop"}],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from brokers.backups.deletion import expired
+from brokers.features.backups.deletion import expired
 from brokers.models import Backup
 
 NOON = datetime(2026, 3, 31, 12, tzinfo=UTC)

@@ -8,8 +8,8 @@ from itertools import count
 
 import pytest
 
-from brokers.engine.core import formation
-from brokers.engine.core.formation import (
+from brokers.embedded.engine.core import formation
+from brokers.embedded.engine.core.formation import (
     Answer,
     Applicant,
     Conflict,
@@ -25,7 +25,7 @@ from brokers.engine.core.formation import (
     Silent,
     Wait,
 )
-from brokers.engine.node_names import name_for_host
+from brokers.embedded.engine.node_names import name_for_host
 
 SIZE = 3
 DELAY_S = 120

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import (
+from brokers.embedded.engine.config import (
     ClusterConfig,
     ConfigError,
     NodeConfig,
@@ -15,10 +15,10 @@ from brokers.engine.config import (
     local_address,
     normalize_host,
 )
-from brokers.engine.control.client import endpoints_of
-from brokers.engine.machine_keys import accepted_certificates
-from brokers.engine.node.listeners.addresses import parse_listen_addresses
-from brokers.engine.peer_list import Peer, PeerList, configured_peers
+from brokers.embedded.engine.control.client import endpoints_of
+from brokers.embedded.engine.machine_keys import accepted_certificates
+from brokers.embedded.engine.node.listeners.addresses import parse_listen_addresses
+from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.proxy_protocol import V1_SIGNATURE, V2_SIGNATURE, ProxyHeader, parse_header
+from brokers.embedded.engine.core.proxy_protocol import V1_SIGNATURE, V2_SIGNATURE, ProxyHeader, parse_header
 
 
 def v2_header(client: str, server: str = "192.0.2.9", extensions: bytes = b"") -> bytes:

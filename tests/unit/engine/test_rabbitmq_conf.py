@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import rabbitmq_conf
-from brokers.engine.node.resource_limits import ResourceLimits
-from brokers.engine.rabbitmq_conf import Configuration
-from brokers.supervisor.logs import LogFile
+from brokers.embedded.engine import rabbitmq_conf
+from brokers.embedded.engine.node.resource_limits import ResourceLimits
+from brokers.embedded.engine.rabbitmq_conf import Configuration
+from brokers.embedded.supervisor.logs import LogFile
 from mqconsole import paths
 from tests.unit.test_cli import run_cli
 

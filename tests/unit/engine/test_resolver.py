@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from brokers.engine import resolver
+from brokers.embedded.engine import resolver
 from tests.timeouts import WAIT_TIMEOUT_S
 
 

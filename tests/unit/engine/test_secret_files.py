@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import secret_files
-from brokers.engine.config import ConfigError
+from brokers.embedded.engine import secret_files
+from brokers.embedded.engine.config import ConfigError
 
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"\r\n"])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import RELEASE, _commit, _version
+from brokers.embedded.engine import RELEASE, _commit, _version
 
 COMMIT = "73b2e72" + "0" * 33
 

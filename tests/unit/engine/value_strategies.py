@@ -13,9 +13,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.constants import CLASS_BASIC
-from brokers.engine.core.amqp.properties import HEADER, PROPERTIES
-from brokers.engine.core.amqp.table import decode_table, encode_field
+from brokers.embedded.engine.core.amqp.constants import CLASS_BASIC
+from brokers.embedded.engine.core.amqp.properties import HEADER, PROPERTIES
+from brokers.embedded.engine.core.amqp.table import decode_table, encode_field
 
 Fields = Mapping[bytes, bytes]
 """The names and encoded values of a field table."""

@@ -8,15 +8,15 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
-from brokers.engine.control.overview_rows import Traffic
-from brokers.engine.control.protocol import UNAVAILABLE, ControlError
-from brokers.engine.control.rows import Row
-from brokers.engine.management.queue_stats import EMPTY_ROW
-from brokers.http_api.client_documents import address_of, connection_details
-from brokers.http_api.cluster_cache import ClusterCache, ClusterState
-from brokers.http_api.errors import ApiError
-from brokers.http_api.field_tables import table_from_control
-from brokers.http_api.statistics import QueueStatistics, message_stats
+from brokers.embedded.engine.control.overview_rows import Traffic
+from brokers.embedded.engine.control.protocol import UNAVAILABLE, ControlError
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.management.queue_stats import EMPTY_ROW
+from brokers.embedded.http_api.client_documents import address_of, connection_details
+from brokers.embedded.http_api.cluster_cache import ClusterCache, ClusterState
+from brokers.embedded.http_api.errors import ApiError
+from brokers.embedded.http_api.field_tables import table_from_control
+from brokers.embedded.http_api.statistics import QueueStatistics, message_stats
 from tests.timeouts import WAIT_TIMEOUT_S
 
 

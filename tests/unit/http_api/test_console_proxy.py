@@ -14,15 +14,15 @@ import pytest
 import uvloop
 from uvicorn.server import ServerState
 
-from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.control.gate import ConnectionLimiter
-from brokers.http_api.asgi import ManagementApp
-from brokers.http_api.console import proxy, signature
-from brokers.http_api.console.upstream import ConsoleAddress
-from brokers.http_api.errors import ApiError
-from brokers.http_api.gateway import Gateway
-from brokers.http_api.server import connection
-from brokers.http_api.server.settings import Settings
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.control.gate import ConnectionLimiter
+from brokers.embedded.http_api.asgi import ManagementApp
+from brokers.embedded.http_api.console import proxy, signature
+from brokers.embedded.http_api.console.upstream import ConsoleAddress
+from brokers.embedded.http_api.errors import ApiError
+from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.http_api.server import connection
+from brokers.embedded.http_api.server.settings import Settings
 from tests.timeouts import WAIT_TIMEOUT_S
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -7,9 +7,9 @@ from decimal import Decimal
 
 import pytest
 
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.http_api.errors import ApiError
-from brokers.http_api.field_tables import format_value, table_from_control, table_to_control
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.http_api.errors import ApiError
+from brokers.embedded.http_api.field_tables import format_value, table_from_control, table_to_control
 
 
 def test_json_round_trips_even_if_it_resembles_the_control_encoding() -> None:

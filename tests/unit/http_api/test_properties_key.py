@@ -6,8 +6,8 @@ from decimal import Decimal
 
 import pytest
 
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.http_api.properties_key import normalize_key, properties_key
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.http_api.properties_key import normalize_key, properties_key
 
 
 @pytest.mark.parametrize(

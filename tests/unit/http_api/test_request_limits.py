@@ -12,16 +12,16 @@ import httpx
 import pytest
 from uvicorn.server import ServerState
 
-from brokers.engine.control.api import Authenticate
-from brokers.engine.control.gate import ConnectionLimiter
-from brokers.engine.control.protocol import access_refused
-from brokers.http_api import dispatch, login_queue
-from brokers.http_api.asgi import ManagementApp
-from brokers.http_api.errors import ApiError
-from brokers.http_api.gateway import Gateway
-from brokers.http_api.listing import list_response
-from brokers.http_api.messages import HttpRequest, Request, Response, User
-from brokers.http_api.server import connection
+from brokers.embedded.engine.control.api import Authenticate
+from brokers.embedded.engine.control.gate import ConnectionLimiter
+from brokers.embedded.engine.control.protocol import access_refused
+from brokers.embedded.http_api import dispatch, login_queue
+from brokers.embedded.http_api.asgi import ManagementApp
+from brokers.embedded.http_api.errors import ApiError
+from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.http_api.listing import list_response
+from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
+from brokers.embedded.http_api.server import connection
 from tests.timeouts import WAIT_TIMEOUT_S
 
 GUEST = ("guest", "guest")

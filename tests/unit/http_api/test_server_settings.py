@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
-from brokers.http_api.server.settings import IPV6_LOOPBACK, Service, Settings
-from brokers.supervisor import http_api
+from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
+from brokers.embedded.http_api.server.settings import IPV6_LOOPBACK, Service, Settings
+from brokers.embedded.supervisor import http_api
 
 NODES = tuple(
     NodeConfig.from_amqp_port(5671 + number, number, f"node{number}", LOOPBACK) for number in (1, 2)

@@ -9,7 +9,7 @@ from queue import SimpleQueue
 import pytest
 
 from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Queue
-from brokers.live.state import State
+from brokers.framework.live.state import State
 from brokers.utils import change_stream
 from tests.timeouts import WAIT_TIMEOUT_S
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from brokers.adapters.interfaces.topology import Binding, Exchange
 from brokers.adapters.types import Queue
-from brokers.live import topology_graph
-from brokers.live.graph import Edge, Graph, Vertex, VertexKey, connected_to, lay_out
+from brokers.framework.live import topology_graph
+from brokers.framework.live.graph import Edge, Graph, Vertex, VertexKey, connected_to, lay_out
 
 
 def _graph(*links: tuple[str, str]) -> Graph:

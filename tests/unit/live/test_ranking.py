@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from brokers.adapters.types import ClusterUpdate, Queue
-from brokers.live.ranking import QueueFilter, Sort
-from brokers.live.state import CHANGE_LOG_LENGTH, State
+from brokers.framework.live.ranking import QueueFilter, Sort
+from brokers.framework.live.state import CHANGE_LOG_LENGTH, State
 
 READY = Sort("ready", lambda queue: queue.ready)
 READY_DESCENDING = Sort("ready", lambda queue: queue.ready, descending=True)

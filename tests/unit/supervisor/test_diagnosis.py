@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from brokers.engine.control.api import Survivor
-from brokers.supervisor.diagnosis import explain
+from brokers.embedded.engine.control.api import Survivor
+from brokers.embedded.supervisor.diagnosis import explain
 
 
 def snapshot(metadata: str, queues: Sequence[dict[str, Any]] = (), nodes: int = 3) -> dict[str, Any]:

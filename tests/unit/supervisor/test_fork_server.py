@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.child import Child, ProcessSpec, python_command
-from brokers.supervisor.fork_server import ForkServer
-from brokers.supervisor.supervisor import StartFailed, Supervisor
+from brokers.embedded.supervisor.child import Child, ProcessSpec, python_command
+from brokers.embedded.supervisor.fork_server import ForkServer
+from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor
 from tests.unit.supervisor.test_supervisor import is_alive, script, wait_until
 
 SERVER_SCRIPT = """
 import sys
-from brokers.supervisor.fork_server import serve
+from brokers.embedded.supervisor.fork_server import serve
 sys.path.insert(0, {folder!r})
 sys.preloaded = "preloaded"
 serve({{"answer": 42}})

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.processes import running_nodes
-from brokers.supervisor import daemon
-from brokers.supervisor.home import (
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.processes import running_nodes
+from brokers.embedded.supervisor import daemon
+from brokers.embedded.supervisor.home import (
     HomeError,
     HomeLock,
     LockHolder,
     Port,
     check_ports,
 )
-from brokers.supervisor.nodes import broker_ports
+from brokers.embedded.supervisor.nodes import broker_ports
 
 
 @pytest.mark.parametrize("command", ["run", "cluster run"])
@@ -80,7 +80,7 @@ def test_running_nodes_are_found_by_command_line(tmp_path: Path) -> None:
         sys.executable,
         "-c",
         "print(flush=True); input()",
-        "brokers.engine.node",
+        "brokers.embedded.engine.node",
         "--home",
         str(tmp_path),
         "--name",

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.child import ProcessSpec
-from brokers.supervisor.logs import LogFile
+from brokers.embedded.supervisor.child import ProcessSpec
+from brokers.embedded.supervisor.logs import LogFile
 
 
 @pytest.fixture(autouse=True)

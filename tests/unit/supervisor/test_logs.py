@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.logs import LogFile
+from brokers.embedded.supervisor.logs import LogFile
 
 
 def read_messages(path: Path) -> list[str]:

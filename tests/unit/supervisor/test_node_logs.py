@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import log_files
-from brokers.engine.control.log_rows import LogQuery, NodeExit
-from brokers.engine.json_log import JsonFormatter
-from brokers.engine.log_files import RunRecord, log_dir, read_node_log
-from brokers.engine.node.resource_limits import count_oom_kills
-from brokers.engine.safe_log import LineFormatter
-from brokers.supervisor.child import Child, ProcessSpec
-from brokers.supervisor.logs import LogFile
-from brokers.supervisor.node_exits import ExitRecorder
+from brokers.embedded.engine import log_files
+from brokers.embedded.engine.control.log_rows import LogQuery, NodeExit
+from brokers.embedded.engine.json_log import JsonFormatter
+from brokers.embedded.engine.log_files import RunRecord, log_dir, read_node_log
+from brokers.embedded.engine.node.resource_limits import count_oom_kills
+from brokers.embedded.engine.safe_log import LineFormatter
+from brokers.embedded.supervisor.child import Child, ProcessSpec
+from brokers.embedded.supervisor.logs import LogFile
+from brokers.embedded.supervisor.node_exits import ExitRecorder
 
 Write = Callable[..., None]
 

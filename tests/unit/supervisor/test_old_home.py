@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
-from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.supervisor.child import PROJECT_ROOT
-from brokers.supervisor.home import HomeLock
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.home import HomeLock
 from tests.timeouts import WAIT_TIMEOUT_S
 
 INSTRUCTIONS = "Start the old version and run 'mqconsole backup create'"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.private_files import make_home_private
+from brokers.embedded.supervisor.private_files import make_home_private
 
 
 @pytest.fixture(autouse=True)

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.control.api import Command, Survivor
-from brokers.supervisor.forced_recovery import ForcedRecovery
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.api import Command, Survivor
+from brokers.embedded.supervisor.forced_recovery import ForcedRecovery
 
 
 def test_report_counts_the_queues_that_the_damaged_topology_does_not_have(

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor import child as child_module
-from brokers.supervisor.child import ProcessSpec
-from brokers.supervisor.supervisor import StartFailed, StopRequested, Supervisor
+from brokers.embedded.supervisor import child as child_module
+from brokers.embedded.supervisor.child import ProcessSpec
+from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SLEEP_SCRIPT = "import signal; print('up', flush=True); signal.pause()"
@@ -228,8 +228,8 @@ def test_stop_interrupts_running_task(tmp_path: Path) -> None:
 def test_children_exit_when_supervisor_is_killed(tmp_path: Path) -> None:
     code = (
         "import asyncio, pathlib, sys\n"
-        "from brokers.supervisor.child import ProcessSpec\n"
-        "from brokers.supervisor.supervisor import Supervisor\n"
+        "from brokers.embedded.supervisor.child import ProcessSpec\n"
+        "from brokers.embedded.supervisor.supervisor import Supervisor\n"
         "async def main():\n"
         f"    supervisor = Supervisor(pathlib.Path({str(tmp_path)!r}), print)\n"
         f"    child = await supervisor.start(ProcessSpec('node1', (sys.executable, '-c', {SLEEP_SCRIPT!r})))\n"

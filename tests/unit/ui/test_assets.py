@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 
 FAKE_NPM = """#!/bin/sh
 rm -rf "$3/node_modules"

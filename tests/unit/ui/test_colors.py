@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from brokers.live.colors import METRIC_COLORS, Color, metric_color, series_colors
+from brokers.framework.live.colors import METRIC_COLORS, Color, metric_color, series_colors
 from monitoring.timeseries.views.subject_charts import NODE_CHARTS, QUEUE_CHARTS
 from mqconsole import paths
 

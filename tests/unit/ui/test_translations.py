@@ -32,10 +32,9 @@ def test_translations_preserve_placeholders(language: str) -> None:
 def test_stored_messages_do_not_use_django_gettext() -> None:
     """Django's gettext would store the text in the writer's language instead of the reader's."""
     root = translations.ROOT / "brokers"
-    patterns = [
-        f"{name}/**/*.py" for name in ("adapters", "backups", "drills", "moves", "operations", "*/operations")
-    ]
-    patterns += ["*/operations.py", "utils/operation_labels.py", "utils/plurals.py"]
+    features = (f"features/{name}" for name in ("backups", "drills", "moves", "*/operations"))
+    patterns = [f"{name}/**/*.py" for name in ("adapters", "framework/operations", *features)]
+    patterns += ["features/*/operations.py", "utils/operation_labels.py", "utils/plurals.py"]
     paths = (path for pattern in patterns for path in root.glob(pattern))
     files = (path for path in paths if "views" not in path.relative_to(root).with_suffix("").parts)
     gettext_import = re.compile(r"^from django\.utils\.translation import [^\n]*gettext", re.MULTILINE)

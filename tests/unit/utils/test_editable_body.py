@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from brokers.adapters.amqp.client import strip_foreign_user_id
 from brokers.content_encoding import ContentEncoding
-from brokers.engine.control.republishing import apply_edit
-from brokers.engine.core.amqp.properties import HEADER, HEADERS, USER_ID, decode_properties
-from brokers.engine.core.messages.table_values import arguments_to_json
-from brokers.topology.views.pages import parse_headers
+from brokers.embedded.engine.control.republishing import apply_edit
+from brokers.embedded.engine.core.amqp.properties import HEADER, HEADERS, USER_ID, decode_properties
+from brokers.embedded.engine.core.messages.table_values import arguments_to_json
+from brokers.features.topology.views.pages import parse_headers
 from brokers.utils.editable_body import EditableBody
 from brokers.utils.json_text import highlight_json, indent_json
 from brokers.utils.message_body import Body, decode_bodies

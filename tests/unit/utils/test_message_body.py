@@ -17,7 +17,7 @@ import pytest
 import zstandard
 from google.protobuf import descriptor_pb2
 
-from brokers.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.utils.bounded_json import MAX_CHARS
 from brokers.utils.message_body import Body, DecodedBody, Schema, decode_bodies, validate_schema
 from tests.timeouts import WAIT_TIMEOUT_S

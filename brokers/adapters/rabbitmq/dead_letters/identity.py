@@ -16,14 +16,14 @@ from typing import Final
 from brokers.adapters.amqp.client import DeliveredMessage
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import END_POSITION, WHOLE_MESSAGE_BYTES
-from brokers.engine.control.dead_letter_causes import Cause, cause_details, cause_from_headers
-from brokers.engine.control.message_codec import message_to_json, wire_headers_of
-from brokers.engine.control.message_rows import Message
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.control.republishing import REDRIVE_ID_HEADER, original_as_json
-from brokers.engine.core.amqp.properties import decode_properties
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.control.dead_letter_causes import Cause, cause_details, cause_from_headers
+from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
+from brokers.embedded.engine.control.message_rows import Message
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.republishing import REDRIVE_ID_HEADER, original_as_json
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.amqp.table import encode_field
 
 DELIVERY_COUNT_HEADERS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
 """Headers in which a quorum queue counts deliveries. They change every time a message is read."""

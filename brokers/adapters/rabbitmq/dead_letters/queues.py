@@ -9,10 +9,10 @@ from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.model import build_vhost_model, group_by_vhost
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS
-from brokers.engine.core.metadata.policies import policy_definition
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.routing.router import dead_letter_targets
+from brokers.embedded.engine.core.metadata.policies import policy_definition
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.routing.router import dead_letter_targets
 
 MAX_LISTED_SOURCES: Final = 20
 """The maximum number of source queues that are named for one dead-letter queue."""

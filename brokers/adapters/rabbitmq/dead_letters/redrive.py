@@ -18,12 +18,16 @@ from brokers.adapters.errors import (
 from brokers.adapters.interfaces.dead_letters import RedriveTarget, edited_properties
 from brokers.adapters.rabbitmq.dead_letters.identity import DELIVERY_COUNT_HEADERS, HeldMessage
 from brokers.adapters.republishing import Alteration, ClientPublisher, properties_of
-from brokers.engine.control.dead_letter_causes import LastDeath, last_death
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.control.republishing import REDRIVEN_POSITION_HEADER, add_redrive_headers, apply_edit
-from brokers.engine.control.text_codes import TEMPLATES, TextCode
-from brokers.engine.core.amqp.properties import decode_properties
-from brokers.engine.core.messages.dead_lettering import encode_long_field
+from brokers.embedded.engine.control.dead_letter_causes import LastDeath, last_death
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.republishing import (
+    REDRIVEN_POSITION_HEADER,
+    add_redrive_headers,
+    apply_edit,
+)
+from brokers.embedded.engine.control.text_codes import TEMPLATES, TextCode
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.messages.dead_lettering import encode_long_field
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
 

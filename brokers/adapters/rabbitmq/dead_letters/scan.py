@@ -9,8 +9,8 @@ from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import HeldMessage, QueueEnd, run_marker
 from brokers.adapters.types import QueueKey
-from brokers.engine.core.messages.search import MessageSearch
-from brokers.engine.core.messages.searchable_body import SearchGap
+from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.utils.translatable import gettext as _
 
 

@@ -11,7 +11,7 @@ from brokers.adapters.interfaces.dead_letters import DeadLetterSummary
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd
 from brokers.adapters.types import QueueKey
-from brokers.engine.control.dead_letter_causes import Cause, group_by_cause
+from brokers.embedded.engine.control.dead_letter_causes import Cause, group_by_cause
 
 MAX_CACHED_QUEUES: Final = 20
 

@@ -9,8 +9,8 @@ from django.contrib.auth import get_user_model
 from django.core.management.base import BaseCommand
 from django.db import IntegrityError, transaction
 
+from brokers.embedded.supervisor.private_files import read_or_create_secret
 from brokers.environment import env
-from brokers.supervisor.private_files import read_or_create_secret
 
 ADMIN_USERNAME: Final = "admin"
 

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Collection
 from typing import cast
 
-from brokers.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp import methods as m
 from tests.bench.rawclient import TUNE_OK, frame, split
 from tests.sim.system.history.records import Action, Connection, Delivery, Flag, History, Operation, Outcome
 from tests.sim.system.network import Endpoint

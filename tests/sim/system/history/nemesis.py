@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
 
-from brokers.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from tests.sim.system.history.checker import MAX_HARMLESS_PAUSE_S
 from tests.sim.system.history.records import History
 from tests.sim.system.history.workload import FLOODED, LEDGER, PROBE, Role, Workload

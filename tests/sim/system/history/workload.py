@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from enum import StrEnum
 from functools import partial
 
-from brokers.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp import methods as m
 from tests.sim.system.history.client import Disconnected, RecordingClient
 from tests.sim.system.history.records import Action, Flag, History
 from tests.sim.system.world import World

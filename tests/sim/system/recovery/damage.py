@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.storage import format as fmt
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.storage import format as fmt
 from tests.sim.system.recovery.model import Model
 from tests.sim.system.world import World
 

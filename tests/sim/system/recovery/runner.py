@@ -9,9 +9,9 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from brokers.engine.core.raft.messages import Message as RaftMessage
-from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.core.raft.types import ChangeRefused
+from brokers.embedded.engine.core.raft.messages import Message as RaftMessage
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.core.raft.types import ChangeRefused
 from tests.sim.system.history.runner import Options, TracebackCollector
 from tests.sim.system.loop import Loop
 from tests.sim.system.machine import patch_attributes

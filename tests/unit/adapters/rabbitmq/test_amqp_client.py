@@ -23,9 +23,9 @@ from brokers.adapters.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.engine.core.amqp import methods
-from brokers.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp import methods
+from brokers.embedded.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 
 START = method_frame(0, methods.ConnectionStart(mechanisms=b"PLAIN AMQPLAIN"))
 TUNE = method_frame(0, methods.ConnectionTune(2047, 131072, 60))

@@ -15,9 +15,9 @@ from brokers.adapters.rabbitmq.consume import QueueReader, ReadConstraints, read
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier
 from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
 from brokers.adapters.rabbitmq.dead_letters.summary import summarize_dead_letters
-from brokers.engine.control.republishing import REDRIVE_ID_HEADER
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.control.republishing import REDRIVE_ID_HEADER
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.table import Timestamp
 
 KEY = ("/", "dead")
 DEATH_TIME = 1_700_000_000

@@ -9,8 +9,8 @@ import pytest
 from brokers.adapters.errors import ClusterUnavailable, TemporarilyUnavailable
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.settings import RabbitSettings
+from brokers.features.queues.operations import DeclareQueue
 from brokers.models import Cluster
-from brokers.queues.operations import DeclareQueue
 from brokers.utils import safe_http
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, queue
 

@@ -12,7 +12,7 @@ from brokers.adapters.rabbitmq import cluster as rabbitmq
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.settings import RabbitSettings
 from brokers.adapters.types import ClusterUpdate
-from brokers.live.state import State
+from brokers.framework.live.state import State
 from brokers.utils import safe_http
 from brokers.utils.permission_scope import Scope
 from tests.unit.adapters.rabbitmq.api_responses import node, queue, shop_cluster

@@ -6,16 +6,16 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.connection import Connection, ConnectionSettings
-from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.errors import AmqpError, login_refused, no_exchange, vhost_not_found
-from brokers.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
-from brokers.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome, Target
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionSettings
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.errors import AmqpError, login_refused, no_exchange, vhost_not_found
+from brokers.embedded.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
+from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome, Target
 
 
 class RecordingQueue:

@@ -7,9 +7,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.methods import Method, all_methods
-from brokers.engine.core.amqp.properties import BasicProperties
-from brokers.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.amqp.methods import Method, all_methods
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.amqp.table import Timestamp
 
 SURROGATE = "\udcff"
 """The surrogate escape of a byte that is not valid UTF-8."""

@@ -1,8 +1,8 @@
 """A delivery that stays unacked too long closes its channel, like RabbitMQ's consumer timeout."""
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.errors import AmqpError
 from tests.unit.engine.amqp.recording import Client, delivery, open_client
 
 

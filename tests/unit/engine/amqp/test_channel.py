@@ -1,8 +1,8 @@
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError, no_queue, queue_locked
-from brokers.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError, no_queue, queue_locked
+from brokers.embedded.engine.core.amqp.frames import method_frame
 from tests.unit.engine.amqp.recording import delivery, open_client, publish
 
 

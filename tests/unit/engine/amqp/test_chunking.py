@@ -9,9 +9,9 @@ from typing import Any
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from tests.unit.engine.amqp.recording import Client, delivery, handshake, outstanding, publish
 from tests.unit.engine.amqp.strategies import methods
 

@@ -1,8 +1,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.confirms import Confirms
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.confirms import Confirms
 from tests.unit.engine.amqp.recording import split_frames
 
 

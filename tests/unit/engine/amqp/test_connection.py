@@ -1,8 +1,8 @@
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.connection import ConnectionState
-from brokers.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.connection import ConnectionState
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
 from tests.unit.engine.amqp.recording import START_OK, Client, open_client, publish
 
 

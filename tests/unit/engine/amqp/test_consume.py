@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.errors import exclusive_use, no_queue
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.client import Outcome
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.errors import exclusive_use, no_queue
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.client import Outcome
 from tests.unit.engine.amqp.recording import (
     Client,
     delivery,

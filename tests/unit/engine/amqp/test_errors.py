@@ -1,7 +1,7 @@
 import pytest
 
-from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.constants import Reply
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.constants import Reply
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import parse_expiration
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import parse_expiration
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import HEARTBEAT, method_frame
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from tests.unit.engine.amqp.recording import Client, delivery, handshake, open_client, publish
 
 ALARM = "low on memory"

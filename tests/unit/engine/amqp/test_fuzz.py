@@ -8,11 +8,11 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers import engine
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
-from brokers.engine.core.amqp.frames import frame, method_frame
-from brokers.engine.core.amqp.properties import encode_header
+from brokers.embedded import engine
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.frames import frame, method_frame
+from brokers.embedded.engine.core.amqp.properties import encode_header
 from tests.unit.engine.amqp.recording import Client, delivery, open_client, publish, split_frames
 from tests.unit.engine.amqp.strategies import methods, properties
 

@@ -2,11 +2,11 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.connection import ConnectionState
-from brokers.engine.core.amqp.constants import PROTOCOL_HEADER
-from brokers.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
-from brokers.engine.core.amqp.table import encode_table
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.connection import ConnectionState
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
+from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.unit.engine.amqp.recording import OPEN, START_OK, TUNE_OK, Client, handshake, open_client, publish
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
-from brokers.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES, InputMemory
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_frame
+from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES, InputMemory
 from tests.unit.engine.amqp.recording import Client, open_client, publish
 
 MEMORY_LIMIT_BYTES = 100_000

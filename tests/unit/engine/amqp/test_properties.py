@@ -2,15 +2,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import (
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import (
     BasicProperties,
     body_size,
     check_header,
     decode_properties,
     encode_header,
 )
-from brokers.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.amqp.table import Timestamp
 from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.amqp.strategies import properties
 

@@ -1,8 +1,8 @@
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import frame, method_frame
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import frame, method_frame
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from tests.unit.engine.amqp.recording import open_client, publish, route
 
 PUBLISH_FRAME = method_frame(1, m.BasicPublish("", "q"))

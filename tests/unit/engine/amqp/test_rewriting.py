@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hypothesis import given
 
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
-from brokers.engine.core.amqp.table import encode_field
-from brokers.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.embedded.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from tests.unit.engine.amqp.strategies import properties
 
 

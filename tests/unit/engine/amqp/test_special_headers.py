@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from tests.unit.engine.amqp.recording import open_client, publish, route
 
 SPECIAL_PROPERTIES = [

@@ -5,8 +5,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.table import MAX_DEPTH, Timestamp, check_table, decode_table, encode_table
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.table import (
+    MAX_DEPTH,
+    Timestamp,
+    check_table,
+    decode_table,
+    encode_table,
+)
 from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.amqp.strategies import tables
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.client import Outcome
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.client import Outcome
 from tests.unit.engine.amqp.recording import Client, RecordingQueue, delivery, open_client, publish
 
 

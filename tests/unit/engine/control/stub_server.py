@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
-from brokers.engine.control import auth, port
-from brokers.engine.control.client import Endpoint
-from brokers.engine.control.protocol import NOT_FOUND, UNKNOWN_METHOD, ControlError
-from brokers.engine.control.server import ControlServer
-from brokers.engine.credentials import Keyring
+from brokers.embedded.engine.control import auth, port
+from brokers.embedded.engine.control.client import Endpoint
+from brokers.embedded.engine.control.protocol import NOT_FOUND, UNKNOWN_METHOD, ControlError
+from brokers.embedded.engine.control.server import ControlServer
+from brokers.embedded.engine.credentials import Keyring
 
 SECRET = bytes(range(32))
 

@@ -13,10 +13,10 @@ import pytest
 
 from brokers.adapters.embedded import cluster as embedded
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, OutcomeUnknown, RequestRejected
-from brokers.engine.config import LOOPBACK, ClusterConfig, NodeConfig
-from brokers.engine.control import api
-from brokers.engine.control.protocol import CONSOLE_TOKEN, FENCED, TIMEOUT, ControlError
-from brokers.supervisor import console_host
+from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, NodeConfig
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import CONSOLE_TOKEN, FENCED, TIMEOUT, ControlError
+from brokers.embedded.supervisor import console_host
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 

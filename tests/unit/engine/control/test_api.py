@@ -6,13 +6,13 @@ from typing import Any, get_type_hints
 
 import pytest
 
-from brokers.engine import node_process
-from brokers.engine.control import api
-from brokers.engine.control.listing import Listing, Query
-from brokers.engine.control.protocol import BAD_PARAMS, INTERNAL, ControlError
-from brokers.engine.control.rows import DrainStatus
-from brokers.engine.management.base import ManagementApi
-from brokers.engine.node.cluster.rpc import Api
+from brokers.embedded.engine import node_process
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.listing import Listing, Query
+from brokers.embedded.engine.control.protocol import BAD_PARAMS, INTERNAL, ControlError
+from brokers.embedded.engine.control.rows import DrainStatus
+from brokers.embedded.engine.management.base import ManagementApi
+from brokers.embedded.engine.node.cluster.rpc import Api
 
 HANDLERS = {
     name.removeprefix("do_"): (group, getattr(group, name))

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 import pytest
 
-from brokers.engine.control import auth
-from brokers.engine.control.auth import ClientHandshake, ServerHandshake
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.credentials import Keyring
+from brokers.embedded.engine.control import auth
+from brokers.embedded.engine.control.auth import ClientHandshake, ServerHandshake
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.credentials import Keyring
 
 SECRET = bytes(range(32))
 WRONG_SECRET = bytes(32)

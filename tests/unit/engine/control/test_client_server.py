@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from brokers.engine import machine_keys
-from brokers.engine.control import auth, client, gate, server
-from brokers.engine.control.api import is_retryable
-from brokers.engine.control.client import ControlClient, Endpoint, watch
-from brokers.engine.control.protocol import ControlError, LineStream
+from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine.control import auth, client, gate, server
+from brokers.embedded.engine.control.api import is_retryable
+from brokers.embedded.engine.control.client import ControlClient, Endpoint, watch
+from brokers.embedded.engine.control.protocol import ControlError, LineStream
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 

@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.control.protocol import LineStream
+from brokers.embedded.engine.control.protocol import LineStream
 
 
 class ClosedWriter:

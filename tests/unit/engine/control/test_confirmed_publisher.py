@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import MagicMock
 
-from brokers.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 
 
 def test_a_rejection_does_not_skip_an_earlier_unconfirmed_message() -> None:

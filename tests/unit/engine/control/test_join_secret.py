@@ -8,12 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine import machine_keys
-from brokers.engine.control import auth
-from brokers.engine.control.client import ControlClient, Endpoint
-from brokers.engine.control.join_secret import check_shown_certificate
-from brokers.engine.control.protocol import ATTACH, JOIN_SECRET, ControlError, LineStream, auth_failed, encode
-from brokers.engine.credentials import attachment_key
+from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine.control import auth
+from brokers.embedded.engine.control.client import ControlClient, Endpoint
+from brokers.embedded.engine.control.join_secret import check_shown_certificate
+from brokers.embedded.engine.control.protocol import (
+    ATTACH,
+    JOIN_SECRET,
+    ControlError,
+    LineStream,
+    auth_failed,
+    encode,
+)
+from brokers.embedded.engine.credentials import attachment_key
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 from tests.unit.engine.control.test_client_server import ThreadedClient, run
 

@@ -7,10 +7,10 @@ import json
 
 import pytest
 
-from brokers.engine.control import auth
-from brokers.engine.control.client import ControlClient
-from brokers.engine.control.gate import Admission
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.control import auth
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.control.gate import Admission
+from brokers.embedded.engine.control.protocol import ControlError
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.control.protocol import (
+from brokers.embedded.engine.control.protocol import (
     MAX_DATA_BYTES,
     ControlError,
     LineBuffer,

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import pytest
 
-from brokers.engine.control.rows import LeaderChange, Queue, Replica, parse_row, queue_row, row_of
+from brokers.embedded.engine.control.rows import LeaderChange, Queue, Replica, parse_row, queue_row, row_of
 
 QUEUE = Queue(
     "/",

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control.client import (
+from brokers.embedded.engine.control.client import (
     CallTimeoutError,
     Endpoint,
     NodeTimeout,
     NodeUnreachable,
     no_response_error,
 )
-from brokers.engine.control.protocol import JOIN, ControlError, decode, encode, not_found
-from brokers.engine.control.text_codes import TextCode, coded_text
+from brokers.embedded.engine.control.protocol import JOIN, ControlError, decode, encode, not_found
+from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 
 
 def test_code_and_values_round_trip() -> None:

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.core.amqp.properties import (
+from brokers.embedded.engine.core.amqp.properties import (
     HEADER,
     HEADERS,
     BasicProperties,
     decode_properties,
     encode_header,
 )
-from brokers.engine.core.amqp.routes import join_route, split_route
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.messages.dead_lettering import (
+from brokers.embedded.engine.core.amqp.routes import join_route, split_route
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.messages.dead_lettering import (
     DeadLetter,
     build_dead_letter,
     is_cycle,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.control.message_rows import TailBatch
-from brokers.engine.control.tail_rows import build_batch, merge_batches
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.messages import sampling
-from brokers.engine.core.messages.sampling import Sampler, TimeAllowance, select
-from brokers.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.control.message_rows import TailBatch
+from brokers.embedded.engine.control.tail_rows import build_batch, merge_batches
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.messages import sampling
+from brokers.embedded.engine.core.messages.sampling import Sampler, TimeAllowance, select
+from brokers.embedded.engine.core.messages.search import MessageSearch
 
 
 def sampler_with(bodies: list[bytes], search: str = "", at: float = 1.0) -> Sampler:

@@ -7,10 +7,10 @@ from decimal import Decimal
 
 import pytest
 
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.messages.search import MessageSearch, as_text
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.messages.search import MessageSearch, as_text
 
 ORDER = {"customer": "c-4242", "total": 12.5, "paid": True, "items": [{"sku": "A-1"}, {"sku": "B-2"}]}
 

@@ -10,17 +10,23 @@ import zlib
 import pytest
 import zstandard
 
-from brokers.engine.control.dead_letter_causes import body_shape
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.messages.search import MATCH, MAX_JSON_BYTES, NO_MATCH, MessageSearch, SearchResult
-from brokers.engine.core.messages.searchable_body import (
+from brokers.embedded.engine.control.dead_letter_causes import body_shape
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.messages.search import (
+    MATCH,
+    MAX_JSON_BYTES,
+    NO_MATCH,
+    MessageSearch,
+    SearchResult,
+)
+from brokers.embedded.engine.core.messages.searchable_body import (
     MAX_DECODED_BYTES,
     SearchGap,
     decode_body,
     decoding_hints,
 )
-from brokers.engine.storage.search import CHUNK_BYTES, find_matching_ranges
+from brokers.embedded.engine.storage.search import CHUNK_BYTES, find_matching_ranges
 from brokers.utils.editable_body import EditableBody, encoding_of
 from brokers.utils.message_body import Body, decode_bodies
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.methods import Method
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.commands import Command
-from brokers.engine.core.metadata.events import Event
-from brokers.engine.core.metadata.handlers import decide
-from brokers.engine.core.metadata.handlers.decision import Commit, Context, QueueRequest
-from brokers.engine.core.metadata.state_machine import Metadata, Result
-from brokers.engine.core.metadata.topology import NodeInfo, QueueInfo
-from brokers.engine.core.routing.router import route
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.methods import Method
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import Event
+from brokers.embedded.engine.core.metadata.handlers import decide
+from brokers.embedded.engine.core.metadata.handlers.decision import Commit, Context, QueueRequest
+from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
+from brokers.embedded.engine.core.metadata.topology import NodeInfo, QueueInfo
+from brokers.embedded.engine.core.routing.router import route
 
 HASH = "rabbit_password_hashing_sha256$ZR6073Is7PCJtCE5ohUrM57cNa+lPC+cH8wWWcSvKqHs9zTc"
 NODES = tuple(

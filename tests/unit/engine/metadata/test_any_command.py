@@ -7,11 +7,11 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.commands import Command
-from brokers.engine.core.metadata.policies import Policy
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
 from tests.unit.engine.metadata.support import HASH, Cluster
 
 QUEUE = QueueInfo("/", "q", True, False, None, {"x-max-length": 1}, 0)

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.messages.table_values import (
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.messages.table_values import (
     arguments_from_json,
     arguments_to_json,
     canonical_json,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.handlers.names import authorize_publish, get_readable_queue
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish, get_readable_queue
 from tests.unit.engine.metadata.support import HASH, Cluster
 
 DLX: dict[str, object] = {"x-dead-letter-exchange": "dlx"}

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.metadata.placement import (
+from brokers.embedded.engine.core.metadata.placement import (
     FaultDomain,
     LeaderTransfer,
     choose_replicas,

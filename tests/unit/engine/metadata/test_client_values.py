@@ -8,19 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import decode_properties
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.policies import Policy, policy_definition
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.queue.arguments import CONSUMER_ARGUMENTS, check_consumer_arguments
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.routing.consistent_hash import MessageHeaders
-from brokers.engine.core.routing.router import route, sender_routes
-from brokers.engine.core.routing.tracing import trace
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.policies import Policy, policy_definition
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.queue.arguments import CONSUMER_ARGUMENTS, check_consumer_arguments
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
+from brokers.embedded.engine.core.routing.router import route, sender_routes
+from brokers.embedded.engine.core.routing.tracing import trace
 from tests.unit.engine import value_strategies
 from tests.unit.engine.metadata.support import Client, Cluster
 

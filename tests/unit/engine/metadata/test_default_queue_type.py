@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from tests.unit.engine.metadata.support import Client, Cluster
 
 

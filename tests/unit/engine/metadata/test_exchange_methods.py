@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.handlers.names import authorize_publish
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.metadata.topology import Exchange
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import Exchange
 from tests.unit.engine.metadata.support import Client, Cluster
 
 
@@ -231,7 +231,7 @@ def test_other_methods_are_not_handled_here(client: Client) -> None:
 
 def test_exchange_limit_per_vhost(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     count = len(cluster.metadata.state.vhosts["/"].exchanges) + 1
-    monkeypatch.setattr("brokers.engine.core.metadata.handlers.topology.MAX_EXCHANGES", count)
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.handlers.topology.MAX_EXCHANGES", count)
     client.ok(m.ExchangeDeclare(exchange="one", type="direct"))
     assert client.refused(m.ExchangeDeclare(exchange="two", type="direct")) == (
         "406 PRECONDITION_FAILED - cannot declare exchange 'two': "
@@ -241,7 +241,7 @@ def test_exchange_limit_per_vhost(cluster: Cluster, client: Client, monkeypatch:
 
 
 def test_binding_limit_per_vhost(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("brokers.engine.core.metadata.handlers.topology.MAX_BINDINGS", 1)
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.handlers.topology.MAX_BINDINGS", 1)
     client.ok(m.QueueDeclare(queue="q", durable=True))
     client.ok(m.QueueBind(queue="q", exchange="amq.direct", routing_key="one"))
     assert client.refused(m.QueueBind(queue="q", exchange="amq.direct", routing_key="two")) == (

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.metadata import login_throttle
-from brokers.engine.core.metadata.login_throttle import FREE_FAILURES, MAX_DELAY_S, LoginThrottle, source_key
+from brokers.embedded.engine.core.metadata import login_throttle
+from brokers.embedded.engine.core.metadata.login_throttle import (
+    FREE_FAILURES,
+    MAX_DELAY_S,
+    LoginThrottle,
+    source_key,
+)
 
 
 def guess(subject: LoginThrottle, users: list[str], source: str = "a", now: float = 0.0) -> int:

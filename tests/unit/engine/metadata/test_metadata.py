@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.cluster_format import NEWEST_FORMAT
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.commands import Command
-from brokers.engine.core.metadata.events import (
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import (
     Event,
     NodeChanged,
     NodeRemoved,
@@ -25,9 +25,9 @@ from brokers.engine.core.metadata.events import (
     VHostCreated,
     VHostDeleted,
 )
-from brokers.engine.core.metadata.state import MetadataState
-from brokers.engine.core.metadata.state_machine import Metadata, UnknownCommand
-from brokers.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.state_machine import Metadata, UnknownCommand
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
 from tests.unit.engine.metadata.support import HASH, NODES, Cluster
 
 names = st.sampled_from(["a", "b", "c"])
@@ -425,7 +425,7 @@ def test_unexpected_exception_rejects_command_as_internal_error(monkeypatch: pyt
     def change(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
         raise exception
 
-    monkeypatch.setattr("brokers.engine.core.metadata.state_machine.CHANGES", {"set_user": change})
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.state_machine.CHANGES", {"set_user": change})
     result = Metadata().apply({"op": "set_user"})
     assert result.error is not None
     assert (result.error.code, result.error.__cause__) == (541, exception)

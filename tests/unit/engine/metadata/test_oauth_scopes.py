@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.authorization import CONSOLE_USER, Principal
-from brokers.engine.core.metadata.handlers import decide
-from brokers.engine.core.metadata.handlers.names import authorize_publish
-from brokers.engine.core.metadata.oauth_scopes import Token
-from brokers.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER, Principal
+from brokers.embedded.engine.core.metadata.handlers import decide
+from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
+from brokers.embedded.engine.core.metadata.oauth_scopes import Token
+from brokers.embedded.engine.core.routing.budget import WorkBudget
 from tests.unit.engine.metadata.support import HASH, Cluster
 
 

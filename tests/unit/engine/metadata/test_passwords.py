@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.metadata.passwords import DUMMY_HASH, SALT_BYTES, hash_password, verify_password
+from brokers.embedded.engine.core.metadata.passwords import (
+    DUMMY_HASH,
+    SALT_BYTES,
+    hash_password,
+    verify_password,
+)
 
 SALT = bytes(range(SALT_BYTES))
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.core.metadata.placement import (
+from brokers.embedded.engine.core.metadata.placement import (
     FaultDomain,
     choose_replicas,
     group_size,

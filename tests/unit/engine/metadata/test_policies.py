@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.events import PoliciesChanged
-from brokers.engine.core.metadata.handlers.names import authorize_publish
-from brokers.engine.core.metadata.policies import Policy, merge_policies, policy_definition
-from brokers.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.events import PoliciesChanged
+from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
+from brokers.embedded.engine.core.metadata.policies import Policy, merge_policies, policy_definition
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from tests.unit.engine.metadata.support import HASH, Client, Cluster
 
 

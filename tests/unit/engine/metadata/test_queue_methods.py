@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.equivalence import check_consumer
-from brokers.engine.core.metadata.events import QueueCreated, QueueDeleted, Reason
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.equivalence import check_consumer
+from brokers.embedded.engine.core.metadata.events import QueueCreated, QueueDeleted, Reason
 from tests.unit.engine.metadata.support import Client, Cluster
 
 LOCKED = (
@@ -330,8 +330,8 @@ def test_nowait_has_no_reply(client: Client) -> None:
 
 def test_concurrent_declarations_are_resolved_in_log_order(cluster: Cluster) -> None:
     """All handlers see the queue as new, and the log order decides which declaration creates it."""
-    from brokers.engine.core.metadata.handlers import decide
-    from brokers.engine.core.metadata.handlers.decision import Commit, QueueRequest
+    from brokers.embedded.engine.core.metadata.handlers import decide
+    from brokers.embedded.engine.core.metadata.handlers.decision import Commit, QueueRequest
 
     first, second, third = (cluster.client(f"connection-{number}") for number in (1, 2, 3))
     decisions = [
@@ -363,7 +363,7 @@ def test_closing_connection_deletes_its_exclusive_queues(cluster: Cluster, clien
 
 
 def test_queue_limit_per_cluster(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("brokers.engine.core.metadata.handlers.topology.MAX_QUEUES", 1)
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.handlers.topology.MAX_QUEUES", 1)
     client.ok(m.QueueDeclare(queue="one", durable=True))
     assert client.refused(m.QueueDeclare(queue="two", durable=True)) == (
         "406 PRECONDITION_FAILED - cannot declare queue 'two': the cluster has reached its limit of 1 queues"

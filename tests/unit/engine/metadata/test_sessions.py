@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from brokers.engine.core.metadata import sessions as module
-from brokers.engine.core.metadata.sessions import CachedResult, Sessions, StaleCommand
+from brokers.embedded.engine.core.metadata import sessions as module
+from brokers.embedded.engine.core.metadata.sessions import CachedResult, Sessions, StaleCommand
 
 
 def answer(value: object) -> CachedResult:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.policies import Policy
-from brokers.engine.core.metadata.setting_sources import Origin, Setting, matching_policies, setting_origins
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.setting_sources import (
+    Origin,
+    Setting,
+    matching_policies,
+    setting_origins,
+)
 from tests.unit.engine.metadata.support import Client, Cluster
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from brokers.engine.core.metadata.placement import (
+from brokers.embedded.engine.core.metadata.placement import (
     MAX_EXCLUSION_S,
     MIN_EXCLUSION_S,
     SAMPLE_COUNT,

@@ -8,7 +8,7 @@ from dataclasses import fields
 from types import SimpleNamespace
 from typing import TypeVar
 
-from brokers.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 
 LAYERS = {"cluster": ClusterLayer, "messaging": MessagingLayer}
 

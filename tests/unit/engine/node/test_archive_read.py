@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from brokers.engine.control.api import ArchiveRead
-from brokers.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
-from brokers.engine.core.queue.salvage import build_tombstone
-from brokers.engine.management.archive import ArchiveApi
+from brokers.embedded.engine.control.api import ArchiveRead
+from brokers.embedded.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
+from brokers.embedded.engine.core.queue.salvage import build_tombstone
+from brokers.embedded.engine.management.archive import ArchiveApi
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.session.test_mover import Replica
 

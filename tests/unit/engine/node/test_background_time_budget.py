@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.management.cluster_view import TimeBudget
+from brokers.embedded.engine.management.cluster_view import TimeBudget
 
 
 class Clock:

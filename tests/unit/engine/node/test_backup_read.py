@@ -8,12 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.messages.blocks import BlockReader
-from brokers.engine.core.queue.entries import split_messages
-from brokers.engine.core.queue.salvage import continue_at
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.management.backup import HOLD_DURATION_S, BackupApi
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.messages.blocks import BlockReader
+from brokers.embedded.engine.core.queue.entries import split_messages
+from brokers.embedded.engine.core.queue.salvage import continue_at
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.management.backup import HOLD_DURATION_S, BackupApi
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.session.test_mover import Queue, Replica, run_traffic
 

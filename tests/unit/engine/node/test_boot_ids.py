@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-from brokers.engine.control.api import CloseConnection
-from brokers.engine.core.metadata.events import NodeChanged
-from brokers.engine.management.clients import ClientsApi
+from brokers.embedded.engine.control.api import CloseConnection
+from brokers.embedded.engine.core.metadata.events import NodeChanged
+from brokers.embedded.engine.management.clients import ClientsApi
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.node.test_queue_rows import node_with_queues
 

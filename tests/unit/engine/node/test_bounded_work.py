@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.limits import TimeSlice
-from brokers.engine.core.amqp.properties import BasicProperties
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.events import DefinitionsChanged
-from brokers.engine.core.metadata.topology import Binding, ResourceKind
-from brokers.engine.node import pacing
-from brokers.engine.node.queues import dead_letters, delays
-from brokers.engine.node_process import Node
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.limits import TimeSlice
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
+from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
+from brokers.embedded.engine.node import pacing
+from brokers.embedded.engine.node.queues import dead_letters, delays
+from brokers.embedded.engine.node_process import Node
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish, split_frames
 from tests.unit.engine.node.test_queue_rows import node_with_queues

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control import api
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.management import base
-from brokers.engine.management.history import HistoryApi
-from brokers.engine.management.redrive import RedriveApi
-from brokers.engine.node.cluster import rpc
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.management import base
+from brokers.embedded.engine.management.history import HistoryApi
+from brokers.embedded.engine.management.redrive import RedriveApi
+from brokers.embedded.engine.node.cluster import rpc
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.node.test_queue_rows import node_with_queues
 

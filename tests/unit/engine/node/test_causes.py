@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.control.dead_letter_causes import Cause, body_shape, cause_details, cause_of, last_death
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.control.dead_letter_causes import (
+    Cause,
+    body_shape,
+    cause_details,
+    cause_of,
+    last_death,
+)
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
 
 
 def header(**headers: object) -> bytes:

@@ -13,23 +13,28 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.control import protocol
-from brokers.engine.control.dead_letter_causes import cause_of, last_death
-from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.control.message_codec import message_to_json, parse_properties
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.control.republishing import add_redrive_headers, apply_edit, original_as_json
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import check_header, decode_properties
-from brokers.engine.core.amqp.routes import check_route, join_route
-from brokers.engine.core.messages.blocks import MessageBlock
-from brokers.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.queue.entries import EntryMessages, encode_publish, message_prefix, split_messages
-from brokers.engine.core.queue.restore import build_restored_batch
-from brokers.engine.credentials import Keyring
-from brokers.engine.node.listeners.direct_reply_to import ADDRESS_PREFIX, Replies
-from brokers.engine.node.listeners.logins import Logins
+from brokers.embedded.engine.control import protocol
+from brokers.embedded.engine.control.dead_letter_causes import cause_of, last_death
+from brokers.embedded.engine.control.history_filter import HistoryFilter
+from brokers.embedded.engine.control.message_codec import message_to_json, parse_properties
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.republishing import add_redrive_headers, apply_edit, original_as_json
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import check_header, decode_properties
+from brokers.embedded.engine.core.amqp.routes import check_route, join_route
+from brokers.embedded.engine.core.messages.blocks import MessageBlock
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.queue.entries import (
+    EntryMessages,
+    encode_publish,
+    message_prefix,
+    split_messages,
+)
+from brokers.embedded.engine.core.queue.restore import build_restored_batch
+from brokers.embedded.engine.credentials import Keyring
+from brokers.embedded.engine.node.listeners.direct_reply_to import ADDRESS_PREFIX, Replies
+from brokers.embedded.engine.node.listeners.logins import Logins
 from tests.unit.engine import value_strategies
 
 routes = st.sampled_from(("", "k", "\udcff", "é" * 127, "a.b")).map(lambda key: join_route("", key))

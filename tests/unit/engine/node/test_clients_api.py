@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.control import protocol
-from brokers.engine.control.api import ClientsHere
-from brokers.engine.control.protocol import ControlError
+from brokers.embedded.engine.control import protocol
+from brokers.embedded.engine.control.api import ClientsHere
+from brokers.embedded.engine.control.protocol import ControlError
 
 
 @pytest.mark.parametrize("entries", [None, 1, False, [1], [[1, 2]], [[[], 1, 2]], "abc"])

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.control.clock_skew import SKEW_SAMPLES, PeerClocks
-from brokers.engine.node.clocks import MAX_TICK_GAP_S, RunningTime, SteadyClock
-from brokers.engine.storage.sync_marker import SyncMarker
+from brokers.embedded.engine.control.clock_skew import SKEW_SAMPLES, PeerClocks
+from brokers.embedded.engine.node.clocks import MAX_TICK_GAP_S, RunningTime, SteadyClock
+from brokers.embedded.engine.storage.sync_marker import SyncMarker
 
 HOUR_S = 3600.0
 START_TIME = 1_800_000_000.0

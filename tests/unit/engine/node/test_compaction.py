@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.node.cluster.snapshots import COMPACTION_INTERVAL_S, Compaction
-from brokers.engine.storage import compact
+from brokers.embedded.engine.node.cluster.snapshots import COMPACTION_INTERVAL_S, Compaction
+from brokers.embedded.engine.storage import compact
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.temporary_log import LogHarness
 from tests.unit.engine.storage.test_compact import write_sparse_segments

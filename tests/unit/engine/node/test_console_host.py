@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control import api
-from brokers.engine.control.client import ControlClient, Endpoint
-from brokers.engine.control.protocol import FENCED, OUTCOME_UNKNOWN, ControlError
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.supervisor import console_host
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import ControlClient, Endpoint
+from brokers.embedded.engine.control.protocol import FENCED, OUTCOME_UNKNOWN, ControlError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.supervisor import console_host
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
 
 __all__ = ["run"]

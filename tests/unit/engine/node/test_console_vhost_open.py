@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import Mock
 
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.engine.node.listeners.broker import NodeBroker
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.node.listeners.broker import NodeBroker
 
 
 def test_a_stored_permission_is_ignored() -> None:

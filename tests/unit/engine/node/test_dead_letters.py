@@ -8,18 +8,18 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.routing.taps import ExchangeTaps
-from brokers.engine.core.session.expiry_and_limits import DyingMessage
-from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import QueueLink
-from brokers.engine.node.queues.dead_letters import DeadLettering
-from brokers.engine.node.queues.fences import Fences
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.routing.taps import ExchangeTaps
+from brokers.embedded.engine.core.session.expiry_and_limits import DyingMessage
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
+from brokers.embedded.engine.node.queues.fences import Fences
 from tests.unit.engine.metadata.support import Cluster
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.config import ConfigError
-from brokers.engine.management.dry_run import check_definitions
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.management.dry_run import check_definitions
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
 __all__ = ["run"]

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.memory import MemoryBudget
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.intervals import IntervalSet
-from brokers.engine.node.pacing import OverBudgetBackoff
-from brokers.engine.node.queues.delays import TIME_SLICE_S, Delays, Releaser, Schedule
-from brokers.engine.node.queues.fences import Fences
-from brokers.engine.node.queues.targets import Gather
+from brokers.embedded.engine.core.memory import MemoryBudget
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.node.pacing import OverBudgetBackoff
+from brokers.embedded.engine.node.queues.delays import TIME_SLICE_S, Delays, Releaser, Schedule
+from brokers.embedded.engine.node.queues.fences import Fences
+from brokers.embedded.engine.node.queues.targets import Gather
 
 
 @given(st.lists(st.integers(0, 50), max_size=60), st.integers(1, 8))

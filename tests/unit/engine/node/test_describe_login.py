@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.control.api import DescribeLogin
-from brokers.engine.control.protocol import UNAVAILABLE, ControlError
-from brokers.engine.management.authentication import AuthenticationApi
+from brokers.embedded.engine.control.api import DescribeLogin
+from brokers.embedded.engine.control.protocol import UNAVAILABLE, ControlError
+from brokers.embedded.engine.management.authentication import AuthenticationApi
 from tests.unit.engine.node.support import assemble
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.management.definitions import export
+from brokers.embedded.engine.management.definitions import export
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
 __all__ = ["run"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.node.queues.fences import MAX_LEADER_FAULTS, Fences
-from brokers.engine.storage.errors import LogClosed
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.node.queues.fences import MAX_LEADER_FAULTS, Fences
+from brokers.embedded.engine.storage.errors import LogClosed
 
 
 def test_guard_contains_queue_errors_but_propagates_log_errors() -> None:

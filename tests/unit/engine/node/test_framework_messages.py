@@ -9,8 +9,13 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from brokers.engine.control.celery_tasks import parse_task
-from brokers.engine.control.dead_letter_causes import Cause, LastDeath, cause_from_headers, last_death
+from brokers.embedded.engine.control.celery_tasks import parse_task
+from brokers.embedded.engine.control.dead_letter_causes import (
+    Cause,
+    LastDeath,
+    cause_from_headers,
+    last_death,
+)
 from brokers.utils.trace_links import trace_link
 from tests.celery_client import TRACE_ID, TRACEPARENT
 

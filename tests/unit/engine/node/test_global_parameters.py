@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.management.definitions import export
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.management.definitions import export
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
 __all__ = ["run"]

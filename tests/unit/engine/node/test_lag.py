@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.management.queue_stats import MAX_LOG_SAMPLES, LogGrowth, round_age
+from brokers.embedded.engine.management.queue_stats import MAX_LOG_SAMPLES, LogGrowth, round_age
 
 
 def test_lag_is_measured_from_when_the_replica_was_last_caught_up() -> None:

@@ -9,7 +9,7 @@ from itertools import combinations, permutations
 
 import pytest
 
-from brokers.engine.core.lease import LEASE_S, MAX_UNDECIDED_S, LogStatus, TopologyLease
+from brokers.embedded.engine.core.lease import LEASE_S, MAX_UNDECIDED_S, LogStatus, TopologyLease
 
 TICK_S = 0.02
 

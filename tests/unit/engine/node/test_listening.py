@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.config import ConfigError
-from brokers.engine.node.listeners.addresses import parse_listen_addresses
-from brokers.engine.node.listeners.amqp import listening_hosts
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.node.listeners.addresses import parse_listen_addresses
+from brokers.embedded.engine.node.listeners.amqp import listening_hosts
 
 TLS_ENVIRONMENT = {"MQ_TLS_CERT": "cert.pem"}
 

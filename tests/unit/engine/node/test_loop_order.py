@@ -11,12 +11,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Delivery, Outcome
-from brokers.engine.core.metadata.events import Reason
-from brokers.engine.core.queue.entries import SETTLE
-from brokers.engine.core.session import messages as m
-from brokers.engine.node.listeners.amqp import WRITE_HIGH_WATER_BYTES
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Delivery, Outcome
+from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.queue.entries import SETTLE
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.node.listeners.amqp import WRITE_HIGH_WATER_BYTES
 from tests.unit.engine.node.test_queue_rows import node_with_queues
 from tests.unit.engine.session.test_session import FakeConsumer
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.metadata import commands
-from brokers.engine.node.cluster.lost_nodes import depends_on_absent_node
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
 from tests.unit.engine.metadata.support import Client, Cluster
 
 LIVE_NODES = (1, 3)

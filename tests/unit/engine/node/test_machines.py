@@ -12,17 +12,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from brokers.engine import machine_keys
-from brokers.engine.cluster_format import NEWEST_FORMAT
-from brokers.engine.config import ClusterConfig, NodeConfig
-from brokers.engine.control.api import Invite, Join, Survivor
-from brokers.engine.control.protocol import CONFLICT, ControlError, timed_out
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.commands import Command
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.raft.types import Membership
-from brokers.engine.node.cluster.machines import INVITATION_TTL_S, Machines
+from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.control.api import Invite, Join, Survivor
+from brokers.embedded.engine.control.protocol import CONFLICT, ControlError, timed_out
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.raft.types import Membership
+from brokers.embedded.engine.node.cluster.machines import INVITATION_TTL_S, Machines
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.node.support import assemble
 

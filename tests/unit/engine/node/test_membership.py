@@ -7,10 +7,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.core.raft.types import FollowerStatus, Membership, Status
-from brokers.engine.node.cluster.membership import Memberships, initial_metadata_membership, next_membership
-from brokers.engine.node.queues.fences import Fences
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.core.raft.types import FollowerStatus, Membership, Status
+from brokers.embedded.engine.node.cluster.membership import (
+    Memberships,
+    initial_metadata_membership,
+    next_membership,
+)
+from brokers.embedded.engine.node.queues.fences import Fences
 from tests.unit.engine.node.support import assemble
 
 

@@ -9,20 +9,20 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.memory import FULL_SIZE_LIMIT_BYTES, CachePool, MemoryBudget
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.positions import RUN_BYTES
-from brokers.engine.core.queue.settings import QueueSettings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.raft.records import KIND_DATA, Entry
-from brokers.engine.node import alarms
-from brokers.engine.node.cluster import snapshots
-from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node.queues.manager import Queues
-from brokers.engine.node.queues.replicas import TransientLog
-from brokers.engine.storage.catalog import Catalog, LogSettings
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.memory import FULL_SIZE_LIMIT_BYTES, CachePool, MemoryBudget
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.positions import RUN_BYTES
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
+from brokers.embedded.engine.node import alarms
+from brokers.embedded.engine.node.cluster import snapshots
+from brokers.embedded.engine.node.cluster.replication import Replication
+from brokers.embedded.engine.node.queues.manager import Queues
+from brokers.embedded.engine.node.queues.replicas import TransientLog
+from brokers.embedded.engine.storage.catalog import Catalog, LogSettings
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
 from tests.unit.engine.node.test_snapshots import FakeReplication, host_replica
 

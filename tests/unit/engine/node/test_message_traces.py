@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.control.message_outcomes import EVENT_NAMES, OUTCOMES
-from brokers.engine.control.message_outcomes import UNKNOWN as NOT_NOTED
-from brokers.engine.core.queue.journal import UNKNOWN, Journal, JournalRecord, MessageEvent
-from brokers.engine.core.session.recorder import ConsumerIdentity, encode_identity
-from brokers.engine.management.message_traces import MessageTraces, TraceStep, trace_end
+from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, OUTCOMES
+from brokers.embedded.engine.control.message_outcomes import UNKNOWN as NOT_NOTED
+from brokers.embedded.engine.core.queue.journal import UNKNOWN, Journal, JournalRecord, MessageEvent
+from brokers.embedded.engine.core.session.recorder import ConsumerIdentity, encode_identity
+from brokers.embedded.engine.management.message_traces import MessageTraces, TraceStep, trace_end
 
 D, R, B, A = MessageEvent.DELIVERED, MessageEvent.REDELIVERED, MessageEvent.RETURNED, MessageEvent.ACKED
 

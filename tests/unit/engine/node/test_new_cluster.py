@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.cluster_format import NEWEST_FORMAT
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.node.cluster.provisioning import DefaultAccess
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from tests.unit.engine.metadata.support import NODES
 
 

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.core.raft.messages import RequestVote, encode
-from brokers.engine.core.raft.records import HardState
-from brokers.engine.node.cluster.replication import PEER_GRACE_TICKS
-from brokers.engine.node_process import Node
-from brokers.engine.storage.catalog import LogSettings
-from brokers.engine.storage.lineage import FILE_NAME
-from brokers.engine.storage.sync_marker import ZERO_POSITION, Position
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.core.raft.messages import RequestVote, encode
+from brokers.embedded.engine.core.raft.records import HardState
+from brokers.embedded.engine.node.cluster.replication import PEER_GRACE_TICKS
+from brokers.embedded.engine.node_process import Node
+from brokers.embedded.engine.storage.catalog import LogSettings
+from brokers.embedded.engine.storage.lineage import FILE_NAME
+from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
 from tests.timeouts import WAIT_TIMEOUT_S
 
 Record = tuple[int, Position]
@@ -90,7 +90,8 @@ class Machine:
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     monkeypatch.setattr(
-        "brokers.engine.node.cluster.replication.LogSettings", lambda: LogSettings(segment_bytes=64 << 10)
+        "brokers.embedded.engine.node.cluster.replication.LogSettings",
+        lambda: LogSettings(segment_bytes=64 << 10),
     )
     return Machine(tmp_path)
 

@@ -6,16 +6,16 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from typing import Any, get_type_hints
 
-from brokers.engine.cluster_format import NEWEST_FORMAT
-from brokers.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
-from brokers.engine.core.queue.entries import Run, encode_batch
-from brokers.engine.core.raft import messages as raft
-from brokers.engine.core.raft.messages import GroupClaim
-from brokers.engine.core.raft.messages import Message as RaftMessage
-from brokers.engine.core.raft.records import Entry
-from brokers.engine.core.session import codec as session
-from brokers.engine.core.session import messages as m
-from brokers.engine.node.cluster import peers
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
+from brokers.embedded.engine.core.queue.entries import Run, encode_batch
+from brokers.embedded.engine.core.raft import messages as raft
+from brokers.embedded.engine.core.raft.messages import GroupClaim
+from brokers.embedded.engine.core.raft.messages import Message as RaftMessage
+from brokers.embedded.engine.core.raft.records import Entry
+from brokers.embedded.engine.core.session import codec as session
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.node.cluster import peers
 
 EXPECTED_FORMAT_AND_DIGEST = (11, "7005019620610706")
 """``NEWEST_FORMAT`` and the digest of ``encode_samples()`` in that format."""

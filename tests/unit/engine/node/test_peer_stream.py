@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from brokers.engine.core.peer_stream import FRAGMENT_BYTES, MIN_WINDOW_BYTES, Inbox, Loopback, Outbox
+from brokers.embedded.engine.core.peer_stream import FRAGMENT_BYTES, MIN_WINDOW_BYTES, Inbox, Loopback, Outbox
 
 BULK_CHANNEL, SMALL_CHANNEL, HEARTBEAT_CHANNEL = 1, 2, 3
 MEGABYTE = 1 << 20

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from brokers.engine.cluster_format import NEWEST_FORMAT
-from brokers.engine.config import ClusterConfig, NodeConfig
-from brokers.engine.core.peer_stream import MIN_WINDOW_BYTES
-from brokers.engine.node.clocks import SteadyClock
-from brokers.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, SESSION, Peers
-from brokers.engine.storage.sync_marker import SyncMarker
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.core.peer_stream import MIN_WINDOW_BYTES
+from brokers.embedded.engine.node.clocks import SteadyClock
+from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, SESSION, Peers
+from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -128,7 +128,7 @@ def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgrade
         await first.peers.close()
         return linked
 
-    with caplog.at_level(logging.WARNING, "brokers.engine.node.cluster.peers"):
+    with caplog.at_level(logging.WARNING, "brokers.embedded.engine.node.cluster.peers"):
         assert asyncio.run(run()) == (format_ == NEWEST_FORMAT)
     warnings = [record.getMessage() for record in caplog.records if "too old" in record.getMessage()]
     assert bool(warnings) == (format_ > NEWEST_FORMAT)

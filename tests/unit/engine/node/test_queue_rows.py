@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.core.amqp.methods import QueueDeclare
-from brokers.engine.management import cluster_view, queue_stats
-from brokers.engine.management.queue_stats import QueueRows
-from brokers.engine.node.queues.replicas import QueueReplica
-from brokers.engine.node_process import Node
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.core.amqp.methods import QueueDeclare
+from brokers.embedded.engine.management import cluster_view, queue_stats
+from brokers.embedded.engine.management.queue_stats import QueueRows
+from brokers.embedded.engine.node.queues.replicas import QueueReplica
+from brokers.embedded.engine.node_process import Node
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
 

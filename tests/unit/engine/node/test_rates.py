@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from brokers.engine.node.listeners.counters import RATE_HOLD_S, Rates
+from brokers.embedded.engine.node.listeners.counters import RATE_HOLD_S, Rates
 
 
 @pytest.mark.parametrize("interval_s", [0.05, 0.5, 1.3])

@@ -10,11 +10,11 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.raft.multi import Committed, Multi, Ready
-from brokers.engine.core.raft.records import KIND_DATA, Entry, Snapshot
-from brokers.engine.node.cluster.peers import Peers
-from brokers.engine.node.cluster.replication import Replication, StateMachines
-from brokers.engine.storage.sync_marker import SyncMarker
+from brokers.embedded.engine.core.raft.multi import Committed, Multi, Ready
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry, Snapshot
+from brokers.embedded.engine.node.cluster.peers import Peers
+from brokers.embedded.engine.node.cluster.replication import Replication, StateMachines
+from brokers.embedded.engine.storage.sync_marker import SyncMarker
 
 
 @pytest.fixture

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from brokers.engine.control import protocol
-from brokers.engine.core.amqp import errors
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.lease import MAX_EFFECT_DELAY_S
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.node.cluster.metadata_service import MetadataService
-from brokers.engine.node.cluster.rpc import to_control_error
-from brokers.engine.node.listeners.requests import (
+from brokers.embedded.engine.control import protocol
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.lease import MAX_EFFECT_DELAY_S
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
+from brokers.embedded.engine.node.cluster.rpc import to_control_error
+from brokers.embedded.engine.node.listeners.requests import (
     LEADER_TIMEOUT_S,
     NO_LEADER_TIMEOUT_S,
     NOWAIT_GRACE_S,

@@ -8,20 +8,20 @@ from functools import partial
 
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.constants import DIRECT_REPLY_TO
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.limits import TimeSlice
-from brokers.engine.core.amqp.properties import BasicProperties
-from brokers.engine.core.lease import TopologyLease
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.session.link_consumers import LinkConsumers
-from brokers.engine.core.session.link_requests import LinkRequests
-from brokers.engine.management.definitions import export
-from brokers.engine.node.listeners import logins
-from brokers.engine.node.listeners.revocation import Revocation
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.limits import TimeSlice
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.lease import TopologyLease
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.session.link_consumers import LinkConsumers
+from brokers.embedded.engine.core.session.link_requests import LinkRequests
+from brokers.embedded.engine.management.definitions import export
+from brokers.embedded.engine.node.listeners import logins
+from brokers.embedded.engine.node.listeners.revocation import Revocation
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until

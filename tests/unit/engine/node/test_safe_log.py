@@ -7,8 +7,8 @@ import logging
 
 import pytest
 
-from brokers.engine import safe_log
-from brokers.engine.json_log import JsonFormatter
+from brokers.embedded.engine import safe_log
+from brokers.embedded.engine.json_log import JsonFormatter
 
 HOSTILE = "a\nFORGED\r\x1b[31m\x9b\x85\u2028\u202e\udcff\U000e0001 队列"
 

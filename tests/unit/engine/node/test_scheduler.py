@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.node.listeners import amqp, consumer_timeouts
-from brokers.engine.node.scheduler import TICK_S, Phase, RecurringCheck, Scheduler
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.node.listeners import amqp, consumer_timeouts
+from brokers.embedded.engine.node.scheduler import TICK_S, Phase, RecurringCheck, Scheduler
 from tests.unit.engine.amqp.recording import publish
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 

@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from brokers.engine.core.raft.types import Membership
-from brokers.engine.node.queues.replicas import DurableReplica
-from brokers.engine.node.queues.scrub import Scrub
+from brokers.embedded.engine.core.raft.types import Membership
+from brokers.embedded.engine.node.queues.replicas import DurableReplica
+from brokers.embedded.engine.node.queues.scrub import Scrub
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.node.test_queue_rows import node_with_queues
 

@@ -10,22 +10,22 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.control.protocol import ControlError
-from brokers.engine.core.memory import CachePool, MemoryBudget
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.settings import QueueSettings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.management.replay import RetentionLeaseApi, hold_retention
-from brokers.engine.node.cluster import snapshots
-from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node.cluster.rpc import Calls
-from brokers.engine.node.cluster.snapshots import Snapshots
-from brokers.engine.node.queues.fences import Fences
-from brokers.engine.node.queues.manager import Queues
-from brokers.engine.node.queues.replicas import DurableReplica
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.memory import CachePool, MemoryBudget
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.management.replay import RetentionLeaseApi, hold_retention
+from brokers.embedded.engine.node.cluster import snapshots
+from brokers.embedded.engine.node.cluster.replication import Replication
+from brokers.embedded.engine.node.cluster.rpc import Calls
+from brokers.embedded.engine.node.cluster.snapshots import Snapshots
+from brokers.embedded.engine.node.queues.fences import Fences
+from brokers.embedded.engine.node.queues.manager import Queues
+from brokers.embedded.engine.node.queues.replicas import DurableReplica
 from tests.unit.engine.node.support import assemble
 
 

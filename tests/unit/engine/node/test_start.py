@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.node.cluster.replication import Replication
-from brokers.engine.node_process import Node
-from brokers.engine.storage.sync_marker import ZERO_POSITION
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.node.cluster.replication import Replication
+from brokers.embedded.engine.node_process import Node
+from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
 

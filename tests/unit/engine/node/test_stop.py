@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from brokers.engine.config import ClusterConfig
-from brokers.engine.node_process import Node
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.node_process import Node
 from tests.cluster.harness import free_base_port
 
 

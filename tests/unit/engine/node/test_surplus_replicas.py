@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from brokers.engine.control.api import ConfirmRemoval
-from brokers.engine.core.raft.types import Membership, Role, Status
-from brokers.engine.node.queues.surplus_replicas import SurplusReplicas
+from brokers.embedded.engine.control.api import ConfirmRemoval
+from brokers.embedded.engine.core.raft.types import Membership, Role, Status
+from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 from tests.unit.engine.node.support import assemble
 
 LEADER, DEPARTED, OTHER = 1, 2, 3

@@ -11,8 +11,8 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.node.cluster import sync_waiter
-from brokers.engine.node.cluster.sync_waiter import MAX_SKIPPED_WRITES, MAX_WAIT_BYTES, SyncWaiter
+from brokers.embedded.engine.node.cluster import sync_waiter
+from brokers.embedded.engine.node.cluster.sync_waiter import MAX_SKIPPED_WRITES, MAX_WAIT_BYTES, SyncWaiter
 
 
 class Tokens(SimpleQueue[int]):

@@ -7,8 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.config import ClusterConfig, ConfigError
-from brokers.engine.node.listeners.tls import TlsSettings, common_name, distinguished_name, from_environment
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.node.listeners.tls import (
+    TlsSettings,
+    common_name,
+    distinguished_name,
+    from_environment,
+)
 
 SUBJECT = (
     (("countryName", "DE"),),

@@ -21,12 +21,16 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from jwt.algorithms import RSAAlgorithm
 from jwt.utils import base64url_encode
 
-from brokers.engine.config import ConfigError
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.amqp.properties import BasicProperties
-from brokers.engine.node.listeners import signing_keys, token_logins
-from brokers.engine.node.listeners.oauth_settings import MAX_TOKEN_BYTES, OAuthSettings, from_environment
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.node.listeners import signing_keys, token_logins
+from brokers.embedded.engine.node.listeners.oauth_settings import (
+    MAX_TOKEN_BYTES,
+    OAuthSettings,
+    from_environment,
+)
 from tests.cluster.test_tls import Authority
 from tests.unit.engine.amqp.recording import CLIENT_PROPERTIES, handshake, publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until

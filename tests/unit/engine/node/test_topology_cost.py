@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.raft.records import METADATA_GROUP
-from brokers.engine.node.cluster import snapshots
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.cluster import snapshots
 from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.queue.delivery import Dispatcher
-from brokers.engine.core.queue.entries import Run
-from brokers.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.entries import Run
+from brokers.embedded.engine.core.queue.intervals import to_runs
 
 
 def ready(dispatcher: Dispatcher) -> list[int]:

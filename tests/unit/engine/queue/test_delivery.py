@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.consumers import ConsumerState
-from brokers.engine.core.queue.delivery import Dispatcher
-from brokers.engine.core.queue.state import Enqueued, OutOfOrder, QueueState
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.state import Enqueued, OutOfOrder, QueueState
 from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.ready import ready as ready_of
 

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.consumers import ConsumerState
-from brokers.engine.core.queue.delivery import Dispatcher
-from brokers.engine.core.queue.entries import Run, SettleOutcome
-from brokers.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.entries import Run, SettleOutcome
+from brokers.embedded.engine.core.queue.state import QueueState
 from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.ready import ready as ready_of
 from tests.unit.engine.queue.test_priorities import open_state, priorities, publish

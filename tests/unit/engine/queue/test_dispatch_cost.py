@@ -10,11 +10,11 @@ from collections.abc import Callable
 
 import pytest
 
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.consumers import ConsumerState
-from brokers.engine.core.queue.delivery import Dispatcher
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.state import QueueState
 from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.test_priorities import open_state, priorities, publish
 from tests.unit.engine.step_counter import count_instructions

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.journal import (
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.journal import (
     MAX_RANGES,
     UNKNOWN,
     Journal,
@@ -23,7 +23,7 @@ from brokers.engine.core.queue.journal import (
     encode_journal,
     journal_run,
 )
-from brokers.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue.state import QueueState
 
 U16, U32, U64 = (st.integers(0, (1 << bits) - 1) for bits in (16, 32, 64))
 NOTES = st.builds(JournalRecord, st.sampled_from(MessageEvent), U16, U16, U64, U32, U32)

@@ -5,12 +5,17 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.consumers import ConsumerState
-from brokers.engine.core.queue.delivery import Dispatcher
-from brokers.engine.core.queue.priorities import BLOCK_MESSAGES, PRIORITY_FLAG, Priorities, get_priority
-from brokers.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.priorities import (
+    BLOCK_MESSAGES,
+    PRIORITY_FLAG,
+    Priorities,
+    get_priority,
+)
+from brokers.embedded.engine.core.queue.state import QueueState
 from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.ready import ready as ready_of
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.queue.arguments import parse_backoff
-from brokers.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, resolve_settings
+from brokers.embedded.engine.core.queue.arguments import parse_backoff
+from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, resolve_settings
 
 
 def test_defaults() -> None:

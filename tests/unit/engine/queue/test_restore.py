@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
-from brokers.engine.core.messages.blocks import MessageBlock
-from brokers.engine.core.messages.dead_lettering import rewrite_header
-from brokers.engine.core.messages.formats import MessageFormat, message_format
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.restore import build_restored_batch, encode_source_field, with_field
-from brokers.engine.core.queue.settings import DEFAULT_SETTINGS
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.embedded.engine.core.messages.blocks import MessageBlock
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.messages.formats import MessageFormat, message_format
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.restore import build_restored_batch, encode_source_field, with_field
+from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session.leader import QueueLeader
 
 ORIGIN = 1 << 63
 ROUTE = b"\x00\x01q"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.queue.retention import MARK_INTERVAL_BYTES, MARK_INTERVAL_MS, Marks
+from brokers.embedded.engine.core.queue.retention import MARK_INTERVAL_BYTES, MARK_INTERVAL_MS, Marks
 
 
 def test_retention_by_size_and_age() -> None:

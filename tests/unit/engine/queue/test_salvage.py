@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
-from brokers.engine.core.queue import entries, salvage
-from brokers.engine.core.queue.deduplication import (
+from brokers.embedded.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
+from brokers.embedded.engine.core.queue import entries, salvage
+from brokers.embedded.engine.core.queue.deduplication import (
     DEDUPLICATION,
     DEDUPLICATION_HEADER,
     extract_keys,
     queue_rule,
 )
-from brokers.engine.core.queue.entries import EntryMessages, SettleOutcome
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.raft.records import KIND_DATA, Entry
+from brokers.embedded.engine.core.queue.entries import EntryMessages, SettleOutcome
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 
 
 def publish(serial: int, *bodies: bytes) -> bytes:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 
-from brokers.engine.core.raft.messages import Message
-from brokers.engine.core.raft.multi import Multi, empty_image
-from brokers.engine.core.raft.types import Committed, Membership, Ready, RoleChange, Settings
+from brokers.embedded.engine.core.raft.messages import Message
+from brokers.embedded.engine.core.raft.multi import Multi, empty_image
+from brokers.embedded.engine.core.raft.types import Committed, Membership, Ready, RoleChange, Settings
 from tests.sim.disk import Disk
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.raft.messages import (
+from brokers.embedded.engine.core.raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
     Claims,
@@ -26,7 +26,7 @@ from brokers.engine.core.raft.messages import (
     decode,
     encode,
 )
-from brokers.engine.core.raft.records import Entry
+from brokers.embedded.engine.core.raft.records import Entry
 
 number = st.integers(0, (1 << 63) - 1)
 triples = st.lists(st.tuples(number, number, number), max_size=5)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.raft.messages import (
+from brokers.embedded.engine.core.raft.messages import (
     SHORT_TIMEOUT_FLAG,
     AppendEntries,
     Claims,
@@ -13,10 +13,10 @@ from brokers.engine.core.raft.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from brokers.engine.core.raft.multi import empty_image
-from brokers.engine.core.raft.peers import hash_claim
-from brokers.engine.core.raft.records import KIND_CONFIG, Entry, HardState
-from brokers.engine.core.raft.types import Membership, Role
+from brokers.embedded.engine.core.raft.multi import empty_image
+from brokers.embedded.engine.core.raft.peers import hash_claim
+from brokers.embedded.engine.core.raft.records import KIND_CONFIG, Entry, HardState
+from brokers.embedded.engine.core.raft.types import Membership, Role
 from tests.unit.engine.raft.cluster import Cluster, Member
 
 

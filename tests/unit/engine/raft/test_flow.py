@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from brokers.engine.core.raft.messages import AppendEntries, SnapshotChunk
-from brokers.engine.core.raft.types import Settings
+from brokers.embedded.engine.core.raft.messages import AppendEntries, SnapshotChunk
+from brokers.embedded.engine.core.raft.types import Settings
 from tests.unit.engine.raft.cluster import Cluster, Member
 from tests.unit.engine.raft.test_snapshots import compact
 

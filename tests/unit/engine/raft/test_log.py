@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from brokers.engine.core.raft.log import LogIndex, clip
+from brokers.embedded.engine.core.raft.log import LogIndex, clip
 
 
 def test_log_index_matches_a_list_model() -> None:

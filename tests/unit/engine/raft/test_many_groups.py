@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.raft.messages import Heartbeat, HeartbeatResponse, PreVote
-from brokers.engine.core.raft.types import Role, Settings
+from brokers.embedded.engine.core.raft.messages import Heartbeat, HeartbeatResponse, PreVote
+from brokers.embedded.engine.core.raft.types import Role, Settings
 from tests.unit.engine.raft.cluster import Cluster, Member
 
 GROUPS = tuple(range(1, 101))

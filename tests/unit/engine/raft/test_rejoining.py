@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.raft.group import REBUILD_TERM_GAP
-from brokers.engine.core.raft.messages import AppendEntries
-from brokers.engine.core.raft.multi import empty_image
-from brokers.engine.core.raft.records import KIND_NOOP, HardState
-from brokers.engine.core.raft.types import Membership, Settings
+from brokers.embedded.engine.core.raft.group import REBUILD_TERM_GAP
+from brokers.embedded.engine.core.raft.messages import AppendEntries
+from brokers.embedded.engine.core.raft.multi import empty_image
+from brokers.embedded.engine.core.raft.records import KIND_NOOP, HardState
+from brokers.embedded.engine.core.raft.types import Membership, Settings
 from tests.unit.engine.raft.cluster import Cluster
 
 ONE_ENTRY_PER_MESSAGE = Settings(max_append_bytes=1, max_inflight_messages=1, small_append_bytes=0)

@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.raft.messages import AppendEntries, AppendEntriesResponse, TimeoutNow
-from brokers.engine.core.raft.multi import empty_image
-from brokers.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
-from brokers.engine.core.raft.types import ChangeRefused, Membership, Role, Settings
+from brokers.embedded.engine.core.raft.messages import AppendEntries, AppendEntriesResponse, TimeoutNow
+from brokers.embedded.engine.core.raft.multi import empty_image
+from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
+from brokers.embedded.engine.core.raft.types import ChangeRefused, Membership, Role, Settings
 from tests.unit.engine.raft.cluster import Cluster, Member
 
 

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.raft.install import SnapshotSender
-from brokers.engine.core.raft.messages import AppendEntriesResponse, Message, SnapshotChunk
-from brokers.engine.core.raft.multi import empty_image
-from brokers.engine.core.raft.records import Entry, GroupImage, HardState, Snapshot
-from brokers.engine.core.raft.types import Membership, Settings
+from brokers.embedded.engine.core.raft.install import SnapshotSender
+from brokers.embedded.engine.core.raft.messages import AppendEntriesResponse, Message, SnapshotChunk
+from brokers.embedded.engine.core.raft.multi import empty_image
+from brokers.embedded.engine.core.raft.records import Entry, GroupImage, HardState, Snapshot
+from brokers.embedded.engine.core.raft.types import Membership, Settings
 from tests.unit.engine.raft.cluster import Cluster, Member
 
 

@@ -6,9 +6,9 @@ from itertools import combinations
 
 import pytest
 
-from brokers.engine.core.raft.group import MAX_DEFERRED_ENTRY_BYTES
-from brokers.engine.core.raft.messages import InstallSnapshot
-from brokers.engine.core.raft.types import Membership, Role, Settings
+from brokers.embedded.engine.core.raft.group import MAX_DEFERRED_ENTRY_BYTES
+from brokers.embedded.engine.core.raft.messages import InstallSnapshot
+from brokers.embedded.engine.core.raft.types import Membership, Role, Settings
 from tests.unit.engine.raft.cluster import Cluster
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.raft.messages import CommitNotice
+from brokers.embedded.engine.core.raft.messages import CommitNotice
 from tests.unit.engine.raft.cluster import Cluster
 
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.raft.peers import ClaimSet
-from brokers.engine.core.raft.types import Membership, decode_membership
+from brokers.embedded.engine.core.raft.peers import ClaimSet
+from brokers.embedded.engine.core.raft.types import Membership, decode_membership
 
 
 def test_membership_round_trip() -> None:

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.properties import BasicProperties
-from brokers.engine.core.routing.consistent_hash import MessageHeaders
-from brokers.engine.core.routing.router import route, static_route
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
+from brokers.embedded.engine.core.routing.router import route, static_route
 from tests.unit.engine.metadata.support import Client, Cluster
 
 KEYS = [f"key-{i}" for i in range(3000)]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.topology import DELAY_QUEUE
-from brokers.engine.core.routing.delayed import MAX_DELAY_MS, get_delay_ms
-from brokers.engine.core.routing.router import route
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
+from brokers.embedded.engine.core.routing.delayed import MAX_DELAY_MS, get_delay_ms
+from brokers.embedded.engine.core.routing.router import route
 from tests.unit.engine.metadata.support import Client, Cluster
 
 

@@ -5,17 +5,22 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import cast
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.properties import BasicProperties, body_size, decode_properties, encode_header
-from brokers.engine.core.amqp.routes import join_route, split_route
-from brokers.engine.core.amqp.table import MAX_DEPTH, Timestamp
-from brokers.engine.core.client import Target
-from brokers.engine.core.metadata import commands, snapshot
-from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.session.link import QueueLink
-from brokers.engine.node.listeners.firehose import (
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.properties import (
+    BasicProperties,
+    body_size,
+    decode_properties,
+    encode_header,
+)
+from brokers.embedded.engine.core.amqp.routes import join_route, split_route
+from brokers.embedded.engine.core.amqp.table import MAX_DEPTH, Timestamp
+from brokers.embedded.engine.core.client import Target
+from brokers.embedded.engine.core.metadata import commands, snapshot
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.node.listeners.firehose import (
     TRACE_EXCHANGE,
     Firehose,
     make_copy,

@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.routing.router import route, static_route
-from brokers.engine.core.routing.tracing import Via, trace
-from brokers.engine.management.definitions import export
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.routing.router import route, static_route
+from brokers.embedded.engine.core.routing.tracing import Via, trace
+from brokers.embedded.engine.management.definitions import export
 from tests.unit.engine.metadata.support import Client, Cluster
 
 TYPES = ("x-local-random", "x-modulus-hash")

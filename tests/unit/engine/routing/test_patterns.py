@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.routing.budget import WorkBudget
-from brokers.engine.core.routing.patterns import check_pattern, compile_nfa, matches
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.patterns import check_pattern, compile_nfa, matches
 from tests.unit.engine.step_counter import count_instructions
 
 parts = st.recursive(

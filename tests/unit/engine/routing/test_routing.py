@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.routing.router import route, static_route
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.routing.router import route, static_route
 from tests.unit.engine.metadata.support import Client, Cluster
 
 

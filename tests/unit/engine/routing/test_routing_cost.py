@@ -8,12 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.routing.budget import WorkBudget
-from brokers.engine.core.routing.router import MAX_SENDER_ROUTES, check_sender_routes, route, static_route
-from brokers.engine.core.routing.tables import HeaderPattern, HeadersTable
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.router import (
+    MAX_SENDER_ROUTES,
+    check_sender_routes,
+    route,
+    static_route,
+)
+from brokers.embedded.engine.core.routing.tables import HeaderPattern, HeadersTable
 from tests.unit.engine.step_counter import count_instructions
 
 FEW, MANY = 100, 400

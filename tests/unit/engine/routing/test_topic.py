@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.core.routing.budget import WorkBudget
-from brokers.engine.core.routing.topic import TopicTrie, split_words
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.topic import TopicTrie, split_words
 
 words = st.sampled_from(["a", "b", "", "*", "#"])
 patterns = st.lists(words, max_size=6).map(".".join)

@@ -8,11 +8,11 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.policies import Policy
-from brokers.engine.core.metadata.topology import ResourceKind
-from brokers.engine.core.queue.settings import QueueSettings
-from brokers.engine.core.routing.tracing import Trace, Via, trace, trace_dead_letter
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.topology import ResourceKind
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.routing.tracing import Trace, Via, trace, trace_dead_letter
 from tests.unit.engine.metadata.support import Client, Cluster
 from tests.unit.engine.routing.test_routing import bind, bind_exchange, declare, declare_exchange
 

@@ -6,12 +6,12 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp.connection import Connection
-from brokers.engine.core.metadata.state import MetadataState
-from brokers.engine.core.metadata.topology import Exchange
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.routing import traffic as limits
-from brokers.engine.core.routing.traffic import ClosedConnections, Flow, PublishTraffic
+from brokers.embedded.engine.core.amqp.connection import Connection
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import Exchange
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing import traffic as limits
+from brokers.embedded.engine.core.routing.traffic import ClosedConnections, Flow, PublishTraffic
 
 
 class Client:

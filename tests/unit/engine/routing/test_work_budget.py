@@ -7,18 +7,24 @@ from itertools import product
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.errors import WorkLimitExceeded
-from brokers.engine.core.metadata import commands
-from brokers.engine.core.metadata.authorization import UserAuthorizer
-from brokers.engine.core.metadata.policies import Policy
-from brokers.engine.core.metadata.state_machine import Metadata
-from brokers.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind, TopicPermission
-from brokers.engine.core.metadata.vhost import VHost
-from brokers.engine.core.routing.budget import WorkBudget
-from brokers.engine.core.routing.patterns import matches
-from brokers.engine.core.routing.router import MAX_SENDER_ROUTES, dead_letter_targets, route
-from brokers.engine.core.routing.tracing import trace
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.authorization import UserAuthorizer
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import (
+    Binding,
+    Exchange,
+    QueueInfo,
+    ResourceKind,
+    TopicPermission,
+)
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.patterns import matches
+from brokers.embedded.engine.core.routing.router import MAX_SENDER_ROUTES, dead_letter_targets, route
+from brokers.embedded.engine.core.routing.tracing import trace
 from tests.unit.engine.metadata.support import Client, Cluster
 from tests.unit.engine.step_counter import count_instructions
 

@@ -6,9 +6,9 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Delivery, Outcome
-from brokers.engine.core.session import messages as m
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Delivery, Outcome
+from brokers.embedded.engine.core.session import messages as m
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World
 
 MESSAGE_COUNT = 3000

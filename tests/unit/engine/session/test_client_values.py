@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.properties import check_header, decode_properties
-from brokers.engine.core.messages.dead_lettering import REASONS, build_dead_letter
-from brokers.engine.core.queue import settings as queue_settings
-from brokers.engine.core.queue.deduplication import DEDUPLICATION, DeduplicationRule, exchange_rule
-from brokers.engine.core.queue.entries import RETURN, decode_return, encode_return
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
+from brokers.embedded.engine.core.amqp.properties import check_header, decode_properties
+from brokers.embedded.engine.core.messages.dead_lettering import REASONS, build_dead_letter
+from brokers.embedded.engine.core.queue import settings as queue_settings
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION, DeduplicationRule, exchange_rule
+from brokers.embedded.engine.core.queue.entries import RETURN, decode_return, encode_return
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session.settlements import ACK, REJECT, REQUEUE
 from tests.unit.engine import value_strategies
 from tests.unit.engine.session.test_expiry_and_limits import Queue
 

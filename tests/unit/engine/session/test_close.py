@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.metadata.events import Reason
-from brokers.engine.core.queue.empty_check import EmptyCheck
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session.leader import QueueLeader
 from tests.unit.engine.session.test_session import FakeConsumer, World
 
 

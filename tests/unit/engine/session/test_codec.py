@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.queue.empty_check import EmptyCheck
-from brokers.engine.core.queue.entries import Run
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.codec import decode, encode
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.entries import Run
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.codec import decode, encode
 
 u64 = st.integers(0, 2**64 - 1)
 runs = st.lists(st.tuples(u64, u64), max_size=5)

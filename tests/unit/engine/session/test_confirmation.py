@@ -6,10 +6,10 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.queue.empty_check import EmptyCheck
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.leader import QueueLeader
 from tests.unit.engine.session.test_session import GROUP, Confirms, FakeConsumer, World
 
 HEADER = b"\0<\0\0" + bytes(10)

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
-from brokers.engine.core.amqp.routes import join_route
-from brokers.engine.core.metadata.policies import Policy, check_policy
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.deduplication import (
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import HEADERS, BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.metadata.policies import Policy, check_policy
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.deduplication import (
     DEDUPLICATION,
     MAX_WINDOW_KEYS,
     MAX_WINDOWS,
@@ -21,10 +21,10 @@ from brokers.engine.core.queue.deduplication import (
     check_deduplication_arguments,
     exchange_rule,
 )
-from brokers.engine.core.queue.entries import DeduplicationKey
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
+from brokers.embedded.engine.core.queue.entries import DeduplicationKey
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.settlements import ACK, REJECT, REQUEUE
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
 KEY_HEADER = "x-deduplication-header"

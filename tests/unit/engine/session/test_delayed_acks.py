@@ -8,13 +8,13 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.properties import EXPIRATION
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
-from brokers.engine.core.session.link import QueueLink
-from brokers.engine.core.session.link_settlements import MAX_DELAYED_ACKS
-from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.properties import EXPIRATION
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.link_settlements import MAX_DELAYED_ACKS
+from brokers.embedded.engine.core.session.settlements import ACK_INTERVAL_MS
 from tests.unit.engine.session.test_session import FakeConsumer, World
 
 PLAIN_HEADER = struct.pack(">HHQH", 60, 0, 4, 0)

@@ -6,9 +6,9 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.deliveries import MAX_DELIVERY_BYTES_PER_ITERATION
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.deliveries import MAX_DELIVERY_BYTES_PER_ITERATION
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World
 
 LARGE_BODY_BYTES = 600_000

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import cast
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.queue.consumers import ConsumerState
-from brokers.engine.core.queue.delivery import Dispatcher
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session import messages as m
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session import messages as m
 from tests.unit.engine.queue.test_delivery import dispatch, publish
 from tests.unit.engine.queue.test_delivery import state as state
 from tests.unit.engine.session.test_link_flapping import FlappingWorld

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import cast
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Outcome
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Outcome
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World
 
 HEADER = b"\0<\0\0" + bytes(10)

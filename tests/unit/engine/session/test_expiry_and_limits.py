@@ -6,18 +6,18 @@ from itertools import islice
 
 import pytest
 
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.empty_check import EmptyCheck
-from brokers.engine.core.queue.entries import EntryMessages
-from brokers.engine.core.queue.intervals import to_runs
-from brokers.engine.core.queue.settings import QueueSettings, resolve_settings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.expiry_and_limits import NEVER, DyingMessage
-from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.queue_commands import CLOSE_GRACE_MS
-from brokers.engine.core.session.settlements import ACK, ACK_INTERVAL_MS, REJECT, REQUEUE
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.entries import EntryMessages
+from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.settings import QueueSettings, resolve_settings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.expiry_and_limits import NEVER, DyingMessage
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.session.queue_commands import CLOSE_GRACE_MS
+from brokers.embedded.engine.core.session.settlements import ACK, ACK_INTERVAL_MS, REJECT, REQUEUE
 
 NODE = 1
 DLX = {"x-dead-letter-exchange": "dlx"}

@@ -7,14 +7,14 @@ from decimal import Decimal
 
 import pytest
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.metadata.policies import Policy, merge_policies
-from brokers.engine.core.queue.arguments import check_queue_arguments
-from brokers.engine.core.queue.settings import NO_GATE_RULES, resolve_settings
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.expiry_and_limits import NEVER
-from brokers.engine.core.session.recorder import ConsumerIdentity, encode_identity
-from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE, UNSENT
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata.policies import Policy, merge_policies
+from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
+from brokers.embedded.engine.core.queue.settings import NO_GATE_RULES, resolve_settings
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
+from brokers.embedded.engine.core.session.recorder import ConsumerIdentity, encode_identity
+from brokers.embedded.engine.core.session.settlements import ACK, REJECT, REQUEUE, UNSENT
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
 TICK_MS = 20

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.queue import entries
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.settlements import ACK_INTERVAL_MS
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.settlements import ACK_INTERVAL_MS
 from tests.unit.engine.session.test_requests import SteppedQueue
 
 GET_COUNT = 20

@@ -6,18 +6,18 @@ import tracemalloc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.peer_stream import Inbox, Outbox
-from brokers.engine.core.queue.entries import EntryMessages, split_messages
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.raft import messages as raft_messages
-from brokers.engine.core.raft.messages import AppendEntries
-from brokers.engine.core.raft.records import KIND_DATA, Entry
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.codec import decode, encode
-from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import QueueLink
-from brokers.engine.core.session.link_publishes import PublishBacklog
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.peer_stream import Inbox, Outbox
+from brokers.embedded.engine.core.queue.entries import EntryMessages, split_messages
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.raft import messages as raft_messages
+from brokers.embedded.engine.core.raft.messages import AppendEntries
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.codec import decode, encode
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
 
 MEGABYTE = 1 << 20
 BODY = bytes(64 * MEGABYTE)

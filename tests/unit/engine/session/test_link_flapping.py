@@ -10,9 +10,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.session.leader import QueueLeader
 from tests.unit.engine.session.test_session import GROUP, Confirms, FakeConsumer, World
 
 NODES = (1, 2, 3)

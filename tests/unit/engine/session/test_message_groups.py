@@ -10,17 +10,17 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.queue import group_index, groups
-from brokers.engine.core.queue.arguments import check_queue_arguments
-from brokers.engine.core.queue.intervals import to_runs
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
-from brokers.engine.management.message_groups import GroupCensus
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.queue import group_index, groups
+from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
+from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.session.settlements import ACK, REJECT, REQUEUE
+from brokers.embedded.engine.management.message_groups import GroupCensus
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
 

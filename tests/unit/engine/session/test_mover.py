@@ -7,17 +7,17 @@ import random
 
 import pytest
 
-from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.memory import CachePool
-from brokers.engine.core.queue import entries, retention
-from brokers.engine.core.queue.entries import EntryLost, SettleOutcome, split_messages
-from brokers.engine.core.queue.state import QueueState, Rewritten
-from brokers.engine.core.session import mover
-from brokers.engine.core.session.mover import MAX_ENTRIES_PER_ITERATION, LogCompactor
-from brokers.engine.management.history import HistoryScan, _buckets
-from brokers.engine.node.queues.replicas import QueueReplica
-from brokers.engine.node.queues.scrub import replicated_state
+from brokers.embedded.engine.control.history_filter import HistoryFilter
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.memory import CachePool
+from brokers.embedded.engine.core.queue import entries, retention
+from brokers.embedded.engine.core.queue.entries import EntryLost, SettleOutcome, split_messages
+from brokers.embedded.engine.core.queue.state import QueueState, Rewritten
+from brokers.embedded.engine.core.session import mover
+from brokers.embedded.engine.core.session.mover import MAX_ENTRIES_PER_ITERATION, LogCompactor
+from brokers.embedded.engine.management.history import HistoryScan, _buckets
+from brokers.embedded.engine.node.queues.replicas import QueueReplica
+from brokers.embedded.engine.node.queues.scrub import replicated_state
 
 MINUTE_MS = 60_000
 HEADER = encode_header(BasicProperties(), 0)

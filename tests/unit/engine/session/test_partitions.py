@@ -7,14 +7,14 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.queue.empty_check import EmptyCheck
-from brokers.engine.core.queue.settings import QueueSettings
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.queue_commands import PREPARE_TTL_MS
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.session.queue_commands import PREPARE_TTL_MS
 from tests.unit.engine.session.test_requests import SteppedQueue
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World
 

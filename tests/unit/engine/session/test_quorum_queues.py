@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.settlements import ACK, REJECT, REQUEUE
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.settlements import ACK, REJECT, REQUEUE
 from tests.unit.engine.queue.ready import purge, ready
 from tests.unit.engine.session.test_expiry_and_limits import DLX, NODE, Queue
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.entries import SettleOutcome
-from brokers.engine.core.queue.journal import (
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.journal import (
     MAX_RECORDS,
     UNKNOWN,
     Journal,
@@ -12,8 +12,8 @@ from brokers.engine.core.queue.journal import (
     MessageEvent,
     decode_journal,
 )
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session.recorder import (
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session.recorder import (
     FULL_JOURNAL_INTERVAL_MS,
     JOURNAL_INTERVAL_MS,
     Coalescer,

@@ -5,13 +5,13 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import cast
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.engine.core.client import Delivery, Outcome
-from brokers.engine.core.messages.table_values import Arguments
-from brokers.engine.core.queue.settings import QueueSettings
-from brokers.engine.core.queue.state import QueueState
-from brokers.engine.core.session import messages as m
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.client import Delivery, Outcome
+from brokers.embedded.engine.core.messages.table_values import Arguments
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session import messages as m
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World
 
 

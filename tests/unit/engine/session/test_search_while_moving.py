@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from brokers.engine.control.history_filter import HistoryFilter
-from brokers.engine.core.messages.search import MessageSearch
-from brokers.engine.core.queue import retention
-from brokers.engine.management.browse import BrowseSelection, scan
-from brokers.engine.management.history import HistoryScan
+from brokers.embedded.engine.control.history_filter import HistoryFilter
+from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.core.queue import retention
+from brokers.embedded.engine.management.browse import BrowseSelection, scan
+from brokers.embedded.engine.management.history import HistoryScan
 from tests.unit.engine.session.test_mover import BODY_BYTES, Queue, Replica
 
 SEARCH = MessageSearch.parse('"*7 x*"')

@@ -13,16 +13,16 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.client import Delivery, Outcome
-from brokers.engine.core.queue import entries
-from brokers.engine.core.queue.entries import EntryMessages
-from brokers.engine.core.queue.state import MAX_ORIGINS, QueueState
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.expiry_and_limits import NEVER
-from brokers.engine.core.session.leader import QueueLeader
-from brokers.engine.core.session.link import QueueLink
-from brokers.engine.core.session.link_publishes import PublishBacklog
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.client import Delivery, Outcome
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.entries import EntryMessages
+from brokers.embedded.engine.core.queue.state import MAX_ORIGINS, QueueState
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
 
 GROUP = 7
 

@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from brokers.engine.core.amqp import methods as m
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.frames import method_frame
-from brokers.engine.core.session import messages
-from brokers.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.session import messages
+from brokers.embedded.engine.core.session.link import QueueLink
 from tests.unit.engine.amqp.recording import RecordingBroker, open_client, route
 from tests.unit.engine.session.test_session import Confirms, World
 

@@ -7,17 +7,17 @@ from typing import Any, cast
 
 import pytest
 
-from brokers.engine.core.amqp.channel import Channel
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.errors import AmqpError
-from brokers.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
-from brokers.engine.core.amqp.table import Timestamp
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.metadata.topology import QueueInfo
-from brokers.engine.core.queue.arguments import STREAM
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.stream import OFFSET_ARGUMENT, Start, check_reader, parse_offset
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.queue.arguments import STREAM
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT, Start, check_reader, parse_offset
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World
 

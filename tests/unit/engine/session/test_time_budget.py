@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import cast
 
-from brokers.engine.core.amqp.consumer import Consumer
-from brokers.engine.core.amqp.properties import (
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.properties import (
     BasicProperties,
     decode_properties,
     decode_selected_headers,
     encode_header,
 )
-from brokers.engine.core.client import Outcome
-from brokers.engine.core.queue.entries import SETTLE
-from brokers.engine.core.queue.settings import resolve_settings
-from brokers.engine.core.session import messages as m
-from brokers.engine.core.session.settlements import ACK_INTERVAL_MS, MAX_RUNS_PER_ENTRY
-from brokers.engine.core.session.stream import Start
+from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.queue.entries import SETTLE
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.settlements import ACK_INTERVAL_MS, MAX_RUNS_PER_ENTRY
+from brokers.embedded.engine.core.session.stream import Start
 from tests.unit.engine.session.test_confirmation import HEADER
 from tests.unit.engine.session.test_expiry_and_limits import ACK, NODE, Queue
 from tests.unit.engine.session.test_session import Confirms, FakeConsumer, World

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.storage import compact
-from brokers.engine.storage.catalog import LogSettings
-from brokers.engine.storage.disk import Disk
+from brokers.embedded.engine.storage import compact
+from brokers.embedded.engine.storage.catalog import LogSettings
+from brokers.embedded.engine.storage.disk import Disk
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness
 

@@ -6,7 +6,7 @@ import copy
 import random
 from dataclasses import dataclass, field
 
-from brokers.engine.core.raft.records import Entry, HardState, Record, Removed, Snapshot
+from brokers.embedded.engine.core.raft.records import Entry, HardState, Record, Removed, Snapshot
 from tests.unit.engine.storage.temporary_log import LogHarness, entry
 
 

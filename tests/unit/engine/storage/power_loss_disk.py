@@ -13,7 +13,7 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from brokers.engine.storage.disk import Disk
+from brokers.embedded.engine.storage.disk import Disk
 
 SECTOR_BYTES = 512
 

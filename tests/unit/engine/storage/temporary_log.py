@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from brokers.engine.core.raft.records import KIND_DATA, Entry, GroupImage, Record
-from brokers.engine.storage.catalog import LogSettings
-from brokers.engine.storage.disk import Disk
-from brokers.engine.storage.groups import Fault
-from brokers.engine.storage.log import Log
-from brokers.engine.storage.sync_marker import ZERO_POSITION, Position
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry, GroupImage, Record
+from brokers.embedded.engine.storage.catalog import LogSettings
+from brokers.embedded.engine.storage.disk import Disk
+from brokers.embedded.engine.storage.groups import Fault
+from brokers.embedded.engine.storage.log import Log
+from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SMALL_SETTINGS = LogSettings(

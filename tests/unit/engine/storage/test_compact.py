@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.engine.core.raft.records import KIND_CONFIG, HardState, Removed, Snapshot
-from brokers.engine.storage.errors import DamagedRecord
+from brokers.embedded.engine.core.raft.records import KIND_CONFIG, HardState, Removed, Snapshot
+from brokers.embedded.engine.storage.errors import DamagedRecord
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, entry
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.raft.records import Snapshot
-from brokers.engine.storage.copies import copy_path
-from brokers.engine.storage.format import read_segment_header
+from brokers.embedded.engine.core.raft.records import Snapshot
+from brokers.embedded.engine.storage.copies import copy_path
+from brokers.embedded.engine.storage.format import read_segment_header
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, NoSyncDisk, entry
 
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.raft.records import HardState, Record, Removed, Snapshot
-from brokers.engine.storage import format as fmt
-from brokers.engine.storage.errors import DamagedRecord
-from brokers.engine.storage.sync_marker import ZERO_POSITION
+from brokers.embedded.engine.core.raft.records import HardState, Record, Removed, Snapshot
+from brokers.embedded.engine.storage import format as fmt
+from brokers.embedded.engine.storage.errors import DamagedRecord
+from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION
 from tests.unit.engine.storage.model import GroupModel, State, apply
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, entry
 

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.raft.records import HardState
-from brokers.engine.storage.catalog import ENTRY_OVERHEAD_BYTES
-from brokers.engine.storage.errors import LogFailed, LogFull
+from brokers.embedded.engine.core.raft.records import HardState
+from brokers.embedded.engine.storage.catalog import ENTRY_OVERHEAD_BYTES
+from brokers.embedded.engine.storage.errors import LogFailed, LogFull
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, NoSyncDisk, entry
 
@@ -169,7 +169,7 @@ def test_log_recovers_from_a_real_file_size_limit(tmp_path):
 import resource, sys, threading
 from pathlib import Path
 from tests.unit.engine.storage.temporary_log import LogHarness, entry
-from brokers.engine.storage.catalog import LogSettings
+from brokers.embedded.engine.storage.catalog import LogSettings
 log = LogHarness(Path({str(tmp_path / "log")!r}), LogSettings(preallocate=False, disk_full_retry_s=0.01))
 resource.setrlimit(resource.RLIMIT_FSIZE, (20000, resource.RLIM_INFINITY))
 log.write(entry(1, 1, size=8000))

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.raft.records import HardState
-from brokers.engine.storage.disk import Disk
-from brokers.engine.storage.lineage import FILE_NAME, MAX_RECORDS, Lineage
-from brokers.engine.storage.sync_marker import ZERO_POSITION
+from brokers.embedded.engine.core.raft.records import HardState
+from brokers.embedded.engine.storage.disk import Disk
+from brokers.embedded.engine.storage.lineage import FILE_NAME, MAX_RECORDS, Lineage
+from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION
 from tests.unit.engine.storage.temporary_log import LogHarness
 
 
@@ -71,7 +71,7 @@ def test_start_that_fails_after_creating_a_segment_does_not_extend_the_previous_
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patch:
-        patch.setattr("brokers.engine.storage.writer.Writer._activate_segment", crash)
+        patch.setattr("brokers.embedded.engine.storage.writer.Writer._activate_segment", crash)
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             LogHarness(tmp_path)
     log = LogHarness(tmp_path).log

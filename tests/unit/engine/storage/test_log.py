@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.raft.records import Entry, HardState, Removed, Snapshot
-from brokers.engine.storage import format as fmt
-from brokers.engine.storage.catalog import LogSettings
-from brokers.engine.storage.errors import FolderInUse, LogClosed, UnsupportedFormat
+from brokers.embedded.engine.core.raft.records import Entry, HardState, Removed, Snapshot
+from brokers.embedded.engine.storage import format as fmt
+from brokers.embedded.engine.storage.catalog import LogSettings
+from brokers.embedded.engine.storage.errors import FolderInUse, LogClosed, UnsupportedFormat
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, entry
 
 
@@ -193,8 +193,8 @@ def test_append_to_a_closed_log_raises(reopen):
 def test_only_one_process_can_open_a_log_directory(reopen, tmp_path):
     reopen()
     code = (
-        "import sys; from pathlib import Path; from brokers.engine.storage.log import Log;"
-        "from brokers.engine.storage.catalog import LogSettings\n"
+        "import sys; from pathlib import Path; from brokers.embedded.engine.storage.log import Log;"
+        "from brokers.embedded.engine.storage.catalog import LogSettings\n"
         "Log.open(Path(sys.argv[1]), settings=LogSettings(), on_synced=print)"
     )
     result = subprocess.run([sys.executable, "-c", code, tmp_path / "log"], capture_output=True, text=True)

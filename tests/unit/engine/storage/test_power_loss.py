@@ -15,7 +15,7 @@ from threading import Thread
 
 import pytest
 
-from brokers.engine.storage.errors import StorageError
+from brokers.embedded.engine.storage.errors import StorageError
 from tests.unit.engine.storage.model import State, after_restart, apply, difference, random_call
 from tests.unit.engine.storage.power_loss_disk import PowerCut, PowerDisk
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.storage.errors import DamagedRecord
+from brokers.embedded.engine.storage.errors import DamagedRecord
 from tests.power_loss import TracingDisk, cut_power
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.storage.model import State, apply, difference, random_call

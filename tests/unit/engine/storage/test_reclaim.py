@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.engine.core.raft.records import Entry, HardState, Removed, Snapshot
-from brokers.engine.storage.segment import log_path
+from brokers.embedded.engine.core.raft.records import Entry, HardState, Removed, Snapshot
+from brokers.embedded.engine.storage.segment import log_path
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, entry
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.queue import entries
-from brokers.engine.core.raft.records import KIND_DATA, Entry, HardState, Snapshot
-from brokers.engine.storage.disk import BLOCK_BYTES
-from brokers.engine.storage.errors import DamagedRecord
-from brokers.engine.storage.groups import Fault
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry, HardState, Snapshot
+from brokers.embedded.engine.storage.disk import BLOCK_BYTES
+from brokers.embedded.engine.storage.errors import DamagedRecord
+from brokers.embedded.engine.storage.groups import Fault
 from tests.unit.engine.storage.temporary_log import LogHarness
 
 COUNT = 40

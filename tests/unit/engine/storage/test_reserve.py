@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from brokers.engine.core.raft.records import Snapshot
-from brokers.engine.storage.errors import LogFull
-from brokers.engine.storage.lineage import FILE_BYTES
+from brokers.embedded.engine.core.raft.records import Snapshot
+from brokers.embedded.engine.storage.errors import LogFull
+from brokers.embedded.engine.storage.lineage import FILE_BYTES
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, NoSyncDisk, entry
 
 SETTINGS = replace(SMALL_SETTINGS, segment_bytes=1 << 18)

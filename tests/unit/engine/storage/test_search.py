@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from brokers.engine.core.raft.records import Snapshot
-from brokers.engine.storage import search
+from brokers.embedded.engine.core.raft.records import Snapshot
+from brokers.embedded.engine.storage import search
 from tests.unit.engine.storage.temporary_log import entry
 
 WORDS = (b"needle", b"pin")

@@ -1,0 +1,177 @@
+"""Connections, channels and consumers. The ID of a connection takes the place of RabbitMQ's Erlang pid."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Final
+
+from brokers.embedded.ctl.errors import ExitCode, failure
+from brokers.embedded.ctl.invocation import Invocation, Row
+from brokers.embedded.ctl.output import FieldTable, Message, Table
+from brokers.embedded.ctl.registry import commands
+from brokers.embedded.engine.control import api, protocol
+from brokers.embedded.engine.control.listing import ALL, Query, all_rows
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Channel, Connection
+
+_CONNECTION_COLUMNS: Final = (
+    "pid name node ssl channels protocol auth_mechanism vhost timeout client_properties recv_oct send_oct "
+    "connected_at"
+)
+_UNREPORTED_CONNECTION_COLUMNS: Final = (
+    "port host ssl_protocol ssl_key_exchange ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer "
+    "peer_cert_serial_number peer_cert_validity container_id frame_max channel_max recv_cnt send_cnt send_pend"
+)
+
+
+def _read_connections(cli: Invocation, query: Query) -> list[Connection]:
+    return all_rows(lambda page: cli.call(api.ListConnections(page)), query)
+
+
+def _connection_pid(connection_id: str) -> str:
+    # Scripts pick out pids by their angle brackets.
+    return f"<{connection_id}>"
+
+
+def _channel_pid(connection_id: str, number: int) -> str:
+    return f"<{connection_id}.{number}>"
+
+
+def _connection_name(cli: Invocation, client: Connection | Channel) -> str:
+    addresses = {node.name: f"{node.host}:{node.amqp}" for node in cli.config.nodes}
+    return f"{client.peer} -> {addresses.get(client.node, client.node)}"
+
+
+@commands.add("list_connections", "[<column> ...]")
+def list_connections(cli: Invocation) -> Table:
+    """List the connections of all nodes."""
+    columns = cli.columns(
+        "user peer_host peer_port state", f"{_CONNECTION_COLUMNS} {_UNREPORTED_CONNECTION_COLUMNS}"
+    )
+    cli.announce("Listing connections ...")
+    return Table(columns, [_connection_row(cli, connection) for connection in _read_connections(cli, ALL)])
+
+
+def _connection_row(cli: Invocation, connection: Connection) -> Row:
+    host, _, port = connection.peer.rpartition(":")
+    properties = {key: getattr(connection, key) for key in ("product", "version", "platform")}
+    properties["connection_name"] = connection.name
+    return {
+        **asdict(connection),
+        "pid": _connection_pid(connection.id),
+        "name": _connection_name(cli, connection),
+        "peer_host": host.strip("[]"),
+        "peer_port": int(port),
+        "ssl": connection.tls,
+        "protocol": (0, 9, 1),
+        "auth_mechanism": connection.mechanism,
+        "timeout": connection.heartbeat,
+        "client_properties": FieldTable({key: value for key, value in properties.items() if value}),
+        "recv_oct": connection.received_bytes,
+        "send_oct": connection.sent_bytes,
+        "connected_at": round((connection.connected_at or 0) * 1000),
+    }
+
+
+@commands.add("list_channels", "[<column> ...]")
+def list_channels(cli: Invocation) -> Table:
+    """List the channels of all nodes."""
+    columns = cli.columns(
+        "pid user consumer_count messages_unacknowledged",
+        "connection name number vhost transactional confirm messages_unconfirmed prefetch_count "
+        "global_prefetch_count messages_uncommitted acks_uncommitted",
+    )
+    cli.announce("Listing channels ...")
+    return Table(
+        columns,
+        [
+            {
+                **asdict(channel),
+                "pid": _channel_pid(channel.connection, channel.number),
+                "connection": _connection_pid(channel.connection),
+                "name": f"{_connection_name(cli, channel)} ({channel.number})",
+                "confirm": channel.confirms,
+                "consumer_count": channel.consumers,
+                "messages_unacknowledged": channel.unacked,
+                "messages_unconfirmed": channel.unconfirmed,
+                "prefetch_count": channel.prefetch,
+                "global_prefetch_count": channel.shared_prefetch,
+            }
+            for channel in all_rows(lambda page: cli.call(api.ListChannels(page)))
+        ],
+    )
+
+
+@commands.add("list_consumers", "[--vhost <vhost>] [<column> ...]")
+def list_consumers(cli: Invocation) -> Table:
+    """List the consumers in a virtual host."""
+    columns = cli.columns(
+        "queue_name channel_pid consumer_tag ack_required prefetch_count active arguments", "activity_status"
+    )
+    cli.announce(f"Listing consumers in vhost {cli.vhost} ...")
+    query = replace(ALL, vhost=cli.require_vhost().name)
+    return Table(
+        columns,
+        [
+            {
+                "queue_name": consumer.queue,
+                "channel_pid": _channel_pid(consumer.connection, consumer.channel),
+                "consumer_tag": consumer.tag,
+                "ack_required": not consumer.no_ack,
+                "prefetch_count": consumer.prefetch,
+                "active": consumer.active,
+                "activity_status": "up" if consumer.active else "waiting",
+                "arguments": FieldTable({"x-priority": consumer.priority} if consumer.priority else {}),
+            }
+            for consumer in all_rows(lambda page: cli.call(api.ListConsumers(page)), query)
+        ],
+    )
+
+
+def _close(cli: Invocation, connection_id: str, reason: str) -> bool:
+    """Close a connection. Return False if it is not open."""
+    try:
+        cli.change(api.CloseConnection(id=connection_id, reason=reason))
+    except ControlError as error:
+        if error.code != protocol.NOT_FOUND:
+            raise
+        return False
+    return True
+
+
+@commands.add("close_connection", "<pid> <explanation>")
+def close_connection(cli: Invocation) -> None:
+    """Close the connection with a pid from list_connections."""
+    pid, reason = cli.arguments
+    cli.announce(f"Closing connection {pid}, reason: {reason}...")
+    if not _close(cli, pid.strip("<>"), reason):
+        raise failure(ExitCode.UNAVAILABLE, f"There is no connection {pid}. See 'list_connections pid'.")
+
+
+@commands.add("close_all_connections", "[--vhost <vhost>] [--global] [--limit <count>] <explanation>")
+def close_all_connections(cli: Invocation) -> Message:
+    """Close the node's connections in one virtual host or in all."""
+    reason, limit = cli.arguments[0], max(cli.integer_option("limit", 0), 0)
+    query = replace(ALL, node=cli.node.name)
+    if "global" in cli.options:
+        cli.announce(
+            f"Closing all connections to node {cli.node.name} (across all vhosts), reason: {reason}..."
+        )
+    else:
+        cli.announce(f"Closing {limit or 'all'} connections in vhost {cli.vhost}, reason: {reason}...")
+        query = replace(query, vhost=cli.require_vhost().name)
+    connections = _read_connections(cli, query)[: limit or None]
+    return Message(
+        f"Closed {sum(_close(cli, connection.id, reason) for connection in connections)} connections"
+    )
+
+
+@commands.add("close_all_user_connections", "<username> <explanation>")
+def close_all_user_connections(cli: Invocation) -> None:
+    """Close a user's connections on all nodes."""
+    name, reason = cli.arguments
+    cli.announce(f"Closing connections of user {name}, reason: {reason}...")
+    for connection in _read_connections(cli, replace(ALL, user=name)):
+        # An empty name disables the filter of the listing.
+        if connection.user == name:
+            _close(cli, connection.id, reason)

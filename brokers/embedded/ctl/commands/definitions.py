@@ -1,0 +1,67 @@
+"""Import and export of definitions in RabbitMQ's JSON format."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+from brokers.embedded.ctl.errors import ExitCode, failure, invalid_arguments
+from brokers.embedded.ctl.invocation import Invocation, parse_json_object
+from brokers.embedded.ctl.output import Message, to_json
+from brokers.embedded.ctl.registry import commands
+from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine.control import api
+
+
+def _check_format(cli: Invocation) -> None:
+    if cli.options.get("format", "json").lower() != "json":
+        raise invalid_arguments(f"--format must be json, not {cli.options['format']!r}", ExitCode.DATA_ERROR)
+
+
+@commands.add("export_definitions", "<path> [--format <format>]")
+def export_definitions(cli: Invocation) -> Message | None:
+    """Write the definitions to a file, or to standard output if the path is "-"."""
+    _check_format(cli)
+    path = cli.arguments[0]
+    if path != "-":
+        cli.announce(f'Exporting definitions in JSON to a file at "{path}" ...')
+    versions = {"rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION}
+    document = versions | cli.call(api.ExportDefinitions())["definitions"]
+    if path == "-":
+        return Message(to_json(document), document)
+    try:
+        # The file contains password hashes, so a new one is readable only by its owner.
+        with open(
+            path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)
+        ) as file:
+            file.write(to_json(document))
+    except OSError as error:
+        raise failure(ExitCode.DATA_ERROR, f"Cannot write {path}: {error.strerror}") from error
+    return None
+
+
+@commands.add("import_definitions", "[<path>] [--format <format>]", timeout_s=600)
+def import_definitions(cli: Invocation) -> Message:
+    """Import definitions from a file or from standard input, and wait for the result."""
+    _check_format(cli)
+    if cli.arguments:
+        path = cli.arguments[0]
+        try:
+            content = Path(path).read_bytes()
+        except OSError as error:
+            raise invalid_arguments(f"Cannot read {path}: {error.strerror}", ExitCode.DATA_ERROR) from error
+        cli.announce(f'Importing definitions in JSON from a file at "{path}" ...')
+    else:
+        cli.announce("Importing definitions in JSON from standard input ...")
+        content = sys.stdin.buffer.read()
+    definitions = parse_json_object(content, ExitCode.DATA_ERROR)
+    result = cli.change(api.ImportDefinitions(definitions=definitions, overwrite=True))
+    if result["conflicts"]:
+        raise failure(
+            ExitCode.DATA_ERROR, "\n".join(["Some definitions were not imported:", *result["conflicts"]])
+        )
+    return Message(
+        None if cli.is_quiet else "Successfully imported the definitions.",
+        {"result": "ok", "node": cli.node.name},
+    )

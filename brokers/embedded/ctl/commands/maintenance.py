@@ -1,0 +1,143 @@
+"""The commands of ``rabbitmq-upgrade`` and ``rabbitmq-queues`` that rolling restarts use."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from brokers.embedded.ctl.commands.health import check_failed, check_passed
+from brokers.embedded.ctl.errors import CommandError, ExitCode, failure, invalid_arguments
+from brokers.embedded.ctl.invocation import Invocation
+from brokers.embedded.ctl.output import Message, Table
+from brokers.embedded.ctl.registry import commands
+from brokers.embedded.engine.control import api
+from brokers.embedded.http_api.rabbitmq_terms import REPLICA_COLUMNS, replica_status
+
+_SINGLE_NODE: Final = "seems to be the only one in a single node cluster"
+
+
+def _find_critical_groups(cli: Invocation) -> list[str]:
+    """Describe the queues, and the metadata, that would lose their quorum if the node stopped."""
+    snapshot, name = cli.call(api.GetSnapshot()), cli.node.name
+    vhosts = {vhost.name for vhost in cli.call(api.ListVhosts())}
+    up = {node["name"] for node in snapshot["nodes"] if node["state"] != "down"}
+    groups = {"the cluster metadata": {voter: voter in up for voter in snapshot["metadata"]["voters"]}}
+    for queue in snapshot["queues"]:
+        if queue["type"] == "quorum" and queue["vhost"] in vhosts:
+            groups[f"queue '{queue['name']}' in vhost '{queue['vhost']}'"] = {
+                replica["node"]: replica["node"] in up and replica["role"] in ("leader", "follower")
+                for replica in queue["replicas"]
+                if replica["role"] != "learner"
+            }
+    return [
+        label
+        for label, is_online in groups.items()
+        if is_online.get(name) and 2 * (sum(is_online.values()) - 1) <= len(is_online)
+    ]
+
+
+def _is_single_node(cli: Invocation) -> bool:
+    return len(cli.cluster_status()["nodes"]) == 1
+
+
+@commands.add("check_if_node_is_quorum_critical")
+def check_if_node_is_quorum_critical(cli: Invocation) -> Message:
+    """Fail if a queue or the metadata would lose its quorum without the node."""
+    name = cli.node.name
+    cli.announce(f"Checking if node {name} is critical for quorum of any queues/streams ...")
+    if _is_single_node(cli):
+        return check_passed(cli, f"Node {name} {_SINGLE_NODE}, the check does not apply")
+    if critical := _find_critical_groups(cli):
+        raise check_failed(
+            cli,
+            "\n".join(f"{label} will become unavailable if node {name} stops" for label in critical),
+            queues=[{"readable_name": label} for label in critical],
+            message=f"Node {name} reported local queues with minimum online quorum",
+        )
+    return check_passed(cli, f"Node {name} reported no queues/streams with minimum quorum")
+
+
+@commands.add("await_online_quorum_plus_one", timeout_s=120)
+def await_online_quorum_plus_one(cli: Invocation) -> None:
+    """Wait until the node can stop without any queue losing its quorum."""
+    cli.announce(
+        "Will wait for a quorum + 1 of nodes to be online for all quorum queues and streams "
+        f"for {cli.timeout_s} seconds..."
+    )
+    if _is_single_node(cli):
+        cli.announce(f"Target node {_SINGLE_NODE}, the command does not apply")
+        return
+    cli.wait_until(
+        lambda: not _find_critical_groups(cli),
+        CommandError(
+            ExitCode.UNAVAILABLE,
+            f"Error: {cli.node.name} is still critical for a quorum. See check_if_node_is_quorum_critical.",
+        ),
+    )
+
+
+@commands.add("quorum_status", "<queue>")
+def quorum_status(cli: Invocation) -> Table:
+    """Show the Raft state of each replica of a queue, as last reported to the node."""
+    name = cli.arguments[0]
+    cli.announce(f"Status of quorum queue {name} on node {cli.node.name} ...")
+    queue = cli.call(api.GetQueue(vhost=cli.vhost, name=name))
+    if queue["type"] == "classic":
+        raise failure(ExitCode.UNAVAILABLE, "Cannot get quorum status of a classic queue")
+    if "formatter" not in cli.options:
+        cli.formatter = "pretty_table"
+    return Table(REPLICA_COLUMNS, replica_status(queue))
+
+
+@commands.add("drain")
+def drain(cli: Invocation) -> None:
+    """Put the node into maintenance mode, and wait until it has transferred its leaderships."""
+    name = cli.node.name
+    cli.announce(
+        f"Will put node {name} into maintenance mode. The node will no longer serve any client traffic!"
+    )
+    cli.change(api.Drain(node=name, close_clients=True))
+    cli.wait_until(
+        lambda: cli.call(api.GetDrainStatus(name)).done,
+        CommandError(ExitCode.TEMPORARY_FAILURE, f"Error: {name} still leads queues. The drain continues."),
+    )
+
+
+@commands.add("revive")
+def revive(cli: Invocation) -> None:
+    """Take the node out of maintenance mode."""
+    cli.announce(
+        f"Will put node {cli.node.name} back into regular operating mode. "
+        "The node will again serve client traffic and host primary queue replicas."
+    )
+    cli.change(api.Undrain(node=cli.node.name))
+
+
+@commands.add("rebalance", "[<type>]")
+def rebalance(cli: Invocation) -> Table:
+    """Distribute the leaders of quorum queues evenly over the nodes."""
+    kind = cli.arguments[0] if cli.arguments else "all"
+    if kind not in ("all", "quorum"):
+        raise invalid_arguments(f"the type must be all or quorum, not {kind!r}")
+    cli.announce(f"Re-balancing leaders of {'all replicated' if kind == 'all' else kind} queues...")
+    return _rebalance(cli)
+
+
+@commands.add("post_upgrade")
+def post_upgrade(cli: Invocation) -> Table:
+    """Rebalance the leaders of quorum queues after an upgrade."""
+    cli.announce("Executing post upgrade tasks...\nRebalancing queue leader replicas...")
+    return _rebalance(cli)
+
+
+def _rebalance(cli: Invocation) -> Table:
+    cli.wait_until(
+        lambda: not cli.change(api.Rebalance())["moves"],
+        CommandError(
+            ExitCode.TEMPORARY_FAILURE, "Error: the leaders are not balanced yet. Run the command again."
+        ),
+    )
+    columns = ("Node name", "Number of quorum queues")
+    return Table(
+        columns,
+        [dict(zip(columns, item, strict=True)) for item in cli.call(api.GetBalance()).leaders.items()],
+    )

@@ -1,0 +1,55 @@
+"""The embedded broker. It can be imported and run without Django.
+
+``core`` contains the pure state machines, ``storage`` the on-disk log, ``node`` the components of a node,
+``control`` the protocol of the control API, and ``management`` its handlers. ``node_process`` assembles them.
+
+Terms used throughout the package:
+
+- *group*: a Raft group, or its integer ID. Group 0 holds the cluster metadata, and each queue has its own.
+- *position*: the sequence number of a message in its queue, like a stream offset. (In ``storage``, a log position
+  is a segment number and a byte offset.)
+- *settled*: a message has left its queue (acked, expired, dropped, purged or dead-lettered). It stays readable
+  for history and replay while it is *retained*.
+- *route*: the exchange and routing key of a message, encoded as bytes. *header*: its AMQP content header.
+- *row*: a JSON object in the control API that describes one node, queue, connection or other resource.
+- *boot ID*: a random number that identifies one process of a node, and changes with every restart.
+- *peer link*: the connection between two nodes. *queue link*: a node's session with the leader of a queue, which
+  carries the publishes and deliveries of the node's clients.
+- *topology lease*: a time-limited assurance from a majority that the node's copy of the metadata is current.
+- *turn*: one event loop iteration in which the node processes pending work. *tick*: its 20 ms timer.
+"""
+
+from pathlib import Path
+
+RELEASE = "0.1.0"
+"""The only place that defines the version. The package build reads it from here."""
+
+
+def _commit(git: Path) -> str:
+    """Return the abbreviated hash of the checked-out commit, or an empty string if there is none."""
+    try:
+        head = (git / "HEAD").read_text(encoding="utf-8").strip()
+        if head.startswith("ref: "):
+            name = head.removeprefix("ref: ")
+            if (git / name).exists():
+                head = (git / name).read_text(encoding="utf-8")
+            else:
+                packed = (git / "packed-refs").read_text(encoding="utf-8").splitlines()
+                head = next((line for line in packed if line.endswith(f" {name}")), "")
+    except OSError:
+        return ""
+    return head[:7]
+
+
+def _version(root: Path) -> str:
+    """Return the release, followed by the commit if ``root`` is a Git checkout of this project."""
+    # "pip install --target" can put the packages at the top level of an unrelated repository.
+    commit = _commit(root / ".git") if (root / "requirements" / "run.lock").is_file() else ""
+    return f"{RELEASE}+{commit}" if commit else RELEASE
+
+
+RABBITMQ_VERSION = "4.2.5"
+"""The RabbitMQ release whose behavior the broker matches, and which it announces over AMQP and HTTP."""
+
+__version__ = _version(Path(__file__).parents[3])
+"""The release, plus the commit for a Git checkout, because operators may run unreleased code."""

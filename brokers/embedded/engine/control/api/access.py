@@ -1,0 +1,244 @@
+"""Users, permissions, virtual hosts and policies."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Final, TypedDict
+
+from msgspec import Meta
+
+from brokers.embedded.engine.control.api.base import (
+    Command,
+    Created,
+    Event,
+    Integer,
+    Result,
+    Table,
+    VhostCommand,
+    declare,
+)
+from brokers.embedded.engine.control.definition_rows import Permission, Policy, TopicPermission, User, VHost
+
+MAX_NAME_CHARACTERS: Final = 1024
+"""The limit for names of users and policies. It leaves room for the distinguished name of a certificate."""
+_Name = Annotated[str, Meta(max_length=MAX_NAME_CHARACTERS)]
+
+
+class Existed(TypedDict):
+    existed: bool
+
+
+class Login(TypedDict):
+    """A broker user. The fingerprint changes with the password, and when the user is limited to loopback."""
+
+    tags: Sequence[str]
+    vhosts: Sequence[str]
+    fingerprint: str
+
+
+@declare("authenticate", "read", timeout_s=15)
+class Authenticate(Command[Login]):
+    """Log in a client with the rules and the throttle of AMQP logins, or fail with ``access-refused``."""
+
+    user: str
+    password: str
+    host: str
+    port: Integer
+
+
+@declare("describe_login", "read")
+class DescribeLogin(Command[Login | None]):
+    """Return a user, or null if it does not exist. Without a majority, fail at once with ``unavailable``."""
+
+    user: str
+
+
+@declare("allows_remote_guest", "read", "called node")
+class AllowsRemoteGuest(Command[bool]):
+    """Return whether other machines can log in as guest with the default password."""
+
+
+@declare("list_users", "read")
+class ListUsers(Command[list[User]]):
+    """List the users."""
+
+
+@declare("set_user", "write", event=Event("changed", "user"))
+class SetUser(Command[Created]):
+    """Create or change a user. Omitted fields stay unchanged. A new password closes the user's connections."""
+
+    name: _Name
+    password: str | None = None
+    password_hash: str | None = None
+    tags: Sequence[str] | None = None
+    limits: Table | None = None
+
+
+@declare("set_user_limits", "write", event=Event("changed", "user limits", ("user",)))
+class SetUserLimits(Command[None]):
+    """Set ``max-connections`` or ``max-channels``. A negative limit means no limit."""
+
+    user: str
+    limits: Table
+
+
+@declare("delete_user", "write", event=Event("deleted", "user"))
+class DeleteUser(Command[None]):
+    """Delete a user and close the user's connections."""
+
+    name: str
+
+
+class PermissionsQuery(Command[Result]):
+    user: str | None = None
+    vhost: str | None = None
+
+
+@declare("list_permissions", "read")
+class ListPermissions(PermissionsQuery[list[Permission]]):
+    """List permissions."""
+
+
+@declare("set_permissions", "write", event=Event("changed", "permissions", ("user",)))
+class SetPermissions(Command[Created]):
+    """Set a user's permissions in a virtual host."""
+
+    user: str
+    vhost: str
+    configure: str
+    write: str
+    read: str
+
+
+@declare("delete_permissions", "write", event=Event("deleted", "permissions", ("user",)))
+class DeletePermissions(Command[Existed]):
+    """Revoke a user's access to a virtual host."""
+
+    user: str
+    vhost: str
+
+
+@declare("list_topic_permissions", "read")
+class ListTopicPermissions(PermissionsQuery[list[TopicPermission]]):
+    """List topic permissions."""
+
+
+@declare("set_topic_permissions", "write", event=Event("changed", "topic permissions", ("user",)))
+class SetTopicPermissions(Command[Created]):
+    """Set a user's permissions on an exchange. ``created`` refers to those on any exchange of the virtual host."""
+
+    user: str
+    vhost: str
+    exchange: str
+    write: str
+    read: str
+
+
+@declare("delete_topic_permissions", "write", event=Event("deleted", "topic permissions", ("user",)))
+class DeleteTopicPermissions(Command[Existed]):
+    """Remove a user's permissions on one exchange or on all. ``existed`` refers to those on any exchange."""
+
+    user: str
+    vhost: str
+    exchange: str | None = None
+
+
+@declare("list_vhosts", "read")
+class ListVhosts(Command[list[VHost]]):
+    """List the virtual hosts."""
+
+
+@declare("check_vhost", "read", needs_current_metadata=True)
+class CheckVhost(VhostCommand[None]):
+    """Succeed if the virtual host exists."""
+
+
+@declare("set_vhost", "write", event=Event("changed", "vhost"))
+class SetVhost(Command[Created]):
+    """Create or change a virtual host.
+
+    An omitted ``default_queue_type`` stays unchanged. An empty one selects the node's default.
+    """
+
+    name: str
+    description: str | None = None
+    tags: Sequence[str] = ()
+    default_queue_type: str | None = None
+
+
+@declare("delete_vhost", "write", event=Event("deleted", "vhost"))
+class DeleteVhost(Command[None]):
+    """Delete a virtual host and close its connections."""
+
+    name: str
+
+
+@declare("set_vhost_limits", "write", event=Event("changed", "vhost limits", ()))
+class SetVhostLimits(VhostCommand[None]):
+    """Set ``max-connections`` or ``max-queues``. A negative limit means no limit, and null removes a limit."""
+
+    limits: Table
+
+
+@declare("set_deletion_protection", "write", event=Event("changed", "deletion protection", ()))
+class SetDeletionProtection(VhostCommand[None]):
+    """Make ``delete_vhost`` fail with ``conflict``, or allow it again."""
+
+    on: bool = True
+
+
+@declare("set_tracing", "write", event=Event("changed", "tracing", ()))
+class SetTracing(VhostCommand[None]):
+    """Turn the firehose tracer (``amq.rabbitmq.trace``) on or off."""
+
+    on: bool = True
+
+
+@declare("set_global_parameter", "write", event=Event("changed", "global parameter"))
+class SetGlobalParameter(Command[Created]):
+    """Set a parameter to any JSON value. ``cluster_name`` replaces the configured name of the cluster."""
+
+    name: str
+    value: Any = None
+
+
+@declare("delete_global_parameter", "write", event=Event("deleted", "global parameter"))
+class DeleteGlobalParameter(Command[None]):
+    """Delete a global parameter."""
+
+    name: str
+
+
+@declare("policies", "read")
+class ListPolicies(Command[list[Policy]]):
+    """List the policies and operator policies of one virtual host, or of all."""
+
+    vhost: str = ""
+
+
+@declare("set_policy", "write", event=Event("changed", "policy"))
+class SetPolicy(VhostCommand[Created]):
+    """Create or replace a policy."""
+
+    name: _Name
+    pattern: str
+    definition: Table
+    apply_to: str = "all"
+    priority: Integer = 0
+
+
+@declare("set_operator_policy", "write", event=Event("changed", "operator policy"))
+class SetOperatorPolicy(SetPolicy):
+    """Create or replace an operator policy."""
+
+
+@declare("delete_policy", "write", event=Event("deleted", "policy"))
+class DeletePolicy(VhostCommand[None]):
+    """Delete a policy."""
+
+    name: str
+
+
+@declare("delete_operator_policy", "write", event=Event("deleted", "operator policy"))
+class DeleteOperatorPolicy(DeletePolicy):
+    """Delete an operator policy."""

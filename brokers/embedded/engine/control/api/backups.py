@@ -1,0 +1,245 @@
+"""Definitions, backups and the continuous archive."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Final, TypedDict
+
+from msgspec import Meta
+
+from brokers.embedded.engine.control.api.base import (
+    Command,
+    Event,
+    Natural,
+    Positive,
+    QueueCommand,
+    Table,
+    declare,
+)
+from brokers.embedded.engine.control.rows import Row
+
+MAX_CHUNK_BYTES: Final = 8 << 20
+"""Maximum size of the data that one ``backup_read`` or ``archive_read`` returns."""
+_BULK_TIMEOUT_S: Final = 60.0
+_REPLICA_TIMEOUT_S: Final = 10.0
+"""A backup then tries another replica. It must be shorter than the lease of the worker that runs the backup."""
+
+StoreKey = Annotated[tuple[str, ...], Meta(min_length=2, max_length=3)]
+"""``[vhost, name]``, or ``[vhost, exchange, "delayed"]`` for a delayed exchange."""
+
+
+class Export(TypedDict):
+    cluster: str
+    definitions: dict[str, list[Row]]
+
+
+@declare("definitions", "read", timeout_s=_BULK_TIMEOUT_S)
+class ExportDefinitions(Command[Export]):
+    """Return the definitions that belong in a backup."""
+
+
+@declare("list_definitions", "read", timeout_s=_BULK_TIMEOUT_S)
+class ListDefinitions(Command[dict[str, list[Row]]]):
+    """Return ``sections``, including transient queues and exchanges, and all global parameters."""
+
+    sections: Sequence[str]
+
+
+class Imported(TypedDict):
+    """Counts by section, and for each item that failed a message and ``[section, index, reason]``."""
+
+    created: Mapping[str, int]
+    kept: Mapping[str, int]
+    conflicts: list[str]
+    rejected: list[tuple[str, int, str]]
+
+
+@declare("import_definitions", "write", timeout_s=_BULK_TIMEOUT_S, event=Event("imported", "definitions", ()))
+class ImportDefinitions(Command[Imported]):
+    """Create the missing definitions.
+
+    ``overwrite`` selects RabbitMQ's rules: it replaces existing items other than queues, exchanges and bindings,
+    and skips the items that only a broker can create.
+    """
+
+    definitions: Table
+    overwrite: bool = False
+
+
+class DelayedStore(TypedDict):
+    vhost: str
+    name: str
+    group: int
+    leader: str | None
+    replicas: Sequence[str]
+
+
+class DelayedStores(TypedDict):
+    delayed: list[DelayedStore]
+
+
+@declare("backup_delayed", "read")
+class BackupDelayed(Command[DelayedStores]):
+    """List the delayed exchanges with the leader and the live replicas of their internal queues."""
+
+
+class HeldQueue(TypedDict):
+    """``runs`` are the position ranges of a queue's messages, as ``[first, end, ...]``."""
+
+    group: int
+    runs: list[int]
+    next: int
+    messages: int
+    bytes: int
+
+
+class HeldQueues(TypedDict):
+    queues: list[HeldQueue]
+
+
+@declare("backup_open", "read", "called node", timeout_s=_REPLICA_TIMEOUT_S)
+class BackupOpen(Command[HeldQueues]):
+    """Return the positions of the messages in the node's replicas, and retain them for two minutes."""
+
+    queues: Sequence[StoreKey]
+
+
+class QueueEnd(TypedDict):
+    group: int
+    end: int
+
+
+class QueueEnds(TypedDict):
+    queues: list[QueueEnd]
+
+
+@declare("backup_end", "read", "called node")
+class BackupEnd(Command[QueueEnds]):
+    """Return the next position of queues that the node leads. Every confirmed message has a lower one."""
+
+    queues: Sequence[StoreKey]
+
+
+@declare("backup_hold", "read", "called node")
+class BackupHold(Command[None]):
+    """Retain the messages of ``queues`` from ``positions`` on for two minutes, even if they are acked."""
+
+    queues: Sequence[StoreKey]
+    positions: Sequence[int]
+
+
+class BackupChunk(TypedDict):
+    """Message blocks (see ``core.messages.blocks``), and the cursor (``at`` and ``skip``) for the next read.
+
+    ``gone`` counts the messages before ``at`` that have since left the queue and are no longer retained.
+    """
+
+    data: bytes
+    done: bool
+    at: int
+    skip: int
+    gone: int
+
+
+@declare("backup_read", "read", "called node", timeout_s=_REPLICA_TIMEOUT_S)
+class BackupRead(QueueCommand[BackupChunk]):
+    """Read the next chunk of the messages in the position ranges ``runs``."""
+
+    group: int
+    runs: Sequence[int]
+    skip: Annotated[int, Meta(ge=0)] = 0
+    max_bytes: Positive = MAX_CHUNK_BYTES
+
+
+class Restored(TypedDict):
+    written: int
+    refused: int
+
+
+@declare("backup_write", "write", "called node", timeout_s=_BULK_TIMEOUT_S)
+class BackupWrite(QueueCommand[Restored]):
+    """Restore one batch of messages into a queue that the node leads, and wait for the commit.
+
+    ``origin`` is the ID of the restore, and ``serial`` numbers its batches from 1. Batches are accepted in order,
+    and exactly once even if they are resent. The label ``mark`` is stored with each message's former position in
+    its ``x-restored-from`` header.
+    """
+
+    origin: str
+    serial: Positive
+    data: bytes
+    mark: str | None = None
+
+
+class Heads(TypedDict):
+    """``heads`` has ``[group, term, applied index, checksum]`` for each group that the node leads.
+
+    ``terms`` has ``[group, term]`` for all of its replicas, from which the archiver recognizes a deposed leader.
+    A changed ``boot`` means that the node has restarted and lost the archiver's progress.
+    """
+
+    boot: str
+    heads: Sequence[tuple[int, int, int, int]]
+    terms: Sequence[tuple[int, int]]
+
+
+# The archiver skips a slower node until its next poll.
+@declare("archive_heads", "write", "called node", timeout_s=3, works_in_minority=True)
+class ArchiveHeads(Command[Heads]):
+    """Return the ends of the logs. Retain the entries after those ``read``, given as ``[group, index, ...]``."""
+
+    read: Sequence[int] = ()
+
+
+class ArchivedTopology(TypedDict):
+    """``queues`` has ``[group, vhost, name, arguments, nodes, delayed]`` for each replicated message store."""
+
+    cluster: str
+    index: int
+    definitions: dict[str, list[Row]]
+    nodes: list[str]
+    queues: list[tuple[int, str, str, Table, list[str], bool]]
+
+
+@declare("archive_topology", "read", timeout_s=_BULK_TIMEOUT_S)
+class ArchiveTopology(Command[ArchivedTopology]):
+    """Return the cluster's nodes, replicated queues and definitions."""
+
+
+class ArchiveChunk(TypedDict):
+    """Entries in base64, and the cursor for the next read. At the end, ``at`` is greater than ``last``."""
+
+    data: str
+    at: int
+    skip: int
+
+
+@declare("archive_read", "write", "called node", timeout_s=_REPLICA_TIMEOUT_S, works_in_minority=True)
+class ArchiveRead(Command[ArchiveChunk]):
+    """Read entries ``first`` to ``last`` of a group's log, skipping ``skip`` bytes of the first.
+
+    Fail with ``not-found`` if ``first`` was compacted, or if disk damage has destroyed an entry.
+    """
+
+    group: Positive
+    first: Positive
+    last: Natural
+    skip: Natural = 0
+    max_bytes: Positive = MAX_CHUNK_BYTES
+
+
+class BaseSnapshot(TypedDict):
+    """``state`` is compressed with zlib, and encoded in base64."""
+
+    index: int
+    state: str
+    messages: int
+    bytes: int
+
+
+@declare("archive_open", "write", "called node", timeout_s=_REPLICA_TIMEOUT_S, works_in_minority=True)
+class ArchiveOpen(Command[BaseSnapshot]):
+    """Return the state of a queue at log ``index`` or later, and retain its messages for two minutes."""
+
+    group: Positive
+    index: Natural = 0

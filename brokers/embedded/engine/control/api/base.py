@@ -1,0 +1,197 @@
+"""The base classes of commands, the decorator that declares one, and the types that many of them share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import (
+    Annotated,
+    Any,
+    ClassVar,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    Self,
+    TypedDict,
+    TypeVar,
+    cast,
+    get_args,
+)
+
+from msgspec import Meta, Struct, structs
+
+from brokers.embedded.engine.control.protocol import (
+    INTERNAL,
+    ControlError,
+    Params,
+    bad_params,
+    to_builtins,
+    validate,
+)
+from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
+
+Result = TypeVar("Result", covariant=True)
+_CommandType = TypeVar("_CommandType", bound="type[Command[Any]]")
+
+Natural = Annotated[int, Meta(ge=0, lt=2**53)]
+Positive = Annotated[int, Meta(ge=1, lt=2**53)]
+Integer = Annotated[int, Meta(gt=-(2**31) - 1, lt=2**53)]
+Table = Mapping[str, Any]
+"""A JSON object. For AMQP field tables, see ``core.messages.table_values``."""
+StoreKind = Literal["queue", "delayed"]
+"""The kinds of message store: a queue, or the internal queue of a delayed exchange."""
+
+Effect = Literal["read", "idempotent", "write"]
+Location = Literal["any node", "called node", "queue leader"]
+
+READ_TIMEOUT_S: Final = 5.0
+COMMIT_TIMEOUT_S: Final = 20.0
+"""Exceeds the 15 seconds that a node waits for a Raft commit, so that the caller receives the node's error."""
+LISTING_TIMEOUT_S: Final = 10.0
+"""Exceeds the time for which a node waits for the lists of its peers."""
+
+
+class Event(NamedTuple):
+    """The entry that a command with an ``actor`` adds to the console's event timeline.
+
+    Only the parameters ``name_params`` are recorded, so a password or a message cannot reach the timeline.
+    """
+
+    action: ChangeAction
+    resource: ChangedResource
+    name_params: tuple[str, ...] = ("name",)
+    is_metadata: bool = True
+    """True if the command changes nothing but the cluster's metadata."""
+
+
+OTHER_CALL: Final = Event("called", "method", is_metadata=False)
+
+
+class Actor(Struct):
+    """The broker user on whose behalf a command runs. A tool holds the cluster secret, and needs no permissions."""
+
+    user: str
+    peer: str = ""
+    is_tool: bool = False
+
+
+class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
+    """A request, whose fields are its parameters. ``declare`` sets the class variables."""
+
+    method: ClassVar[str]
+    result_type: ClassVar[Any]
+    effect: ClassVar[Effect]
+    runs_on: ClassVar[Location]
+    timeout_s: ClassVar[float]
+    event: ClassVar[Event | None]
+    needs_current_metadata: ClassVar[bool]
+    works_in_minority: ClassVar[bool]
+    allows_console_vhost: ClassVar[bool]
+
+    actor: Actor | None = None
+    console_token: str | None = None
+    """See ``management.console_host``."""
+
+    @classmethod
+    def from_params(cls, params: Params) -> Self:
+        """Validate the parameters of a call, ignoring unknown ones. Raises ControlError ``bad-params``."""
+        command = validate(params, cls)
+        _check_unicode(cls.method, command)
+        return command
+
+    @classmethod
+    def from_row(cls, row: object) -> Self:
+        """Take the parameters from the fields of a dataclass, such as a ``Binding``. They are not validated."""
+        return cls(**{name: getattr(row, name) for name in cls.__struct_fields__ if hasattr(row, name)})
+
+    def to_params(self) -> Params:
+        return cast(Params, to_builtins(self))
+
+    def encode_result(self, result: object) -> object:
+        """Convert a handler's result to plain JSON."""
+        return {} if self.result_type is type(None) else to_builtins(result)
+
+    def parse_result(self, data: object) -> Result:
+        """Validate a node's result, ignoring unknown fields. Raises ControlError ``internal``."""
+        try:
+            return cast(Result, None if self.result_type is type(None) else validate(data, self.result_type))
+        except ControlError as error:
+            raise ControlError(
+                INTERNAL, f"the result of {self.method!r} is malformed: {error.text}"
+            ) from None
+
+
+def _check_unicode(name: str, value: object) -> None:
+    """Reject the surrogates that stand for no byte. JSON can carry them, but the log and AMQP cannot."""
+    if isinstance(value, Struct):
+        for field, item in zip(value.__struct_encode_fields__, structs.astuple(value), strict=True):
+            _check_unicode(field, item)
+    elif isinstance(value, list) and value and isinstance(value[0], str):
+        for item in value:
+            _check_unicode(name, item)
+    elif isinstance(value, str) and not value.isascii():
+        try:
+            value.encode("utf-8", "surrogateescape")
+        except UnicodeEncodeError:
+            raise bad_params(f"{name!r} must be a valid Unicode string, not {value!r:.200}") from None
+
+
+class VhostCommand(Command[Result], kw_only=True):
+    vhost: str = "/"
+
+
+class QueueCommand(VhostCommand[Result], kw_only=True):
+    name: str
+    kind: StoreKind = "queue"
+
+
+class Created(TypedDict):
+    created: bool
+
+
+COMMANDS: Final[dict[str, type[Command[Any]]]] = {}
+"""The declared commands, by method name."""
+
+
+def declare(
+    method: str,
+    effect: Effect,
+    runs_on: Location = "any node",
+    *,
+    timeout_s: float | None = None,
+    event: Event | None = OTHER_CALL,
+    needs_current_metadata: bool = False,
+    works_in_minority: bool = False,
+    allows_console_vhost: bool = False,
+) -> Callable[[_CommandType], _CommandType]:
+    """Declare the decorated class as the command ``method``, which a node's ``do_<method>`` handles.
+
+    Args:
+        effect: Only a ``write`` is not retried after a failure, because it could be executed twice. Only a
+            ``read`` is accepted from a console that has been replaced.
+        runs_on: Nodes forward the command to the ``queue leader``. If it concerns the ``called node``, the caller
+            must choose one.
+        timeout_s: How long a client waits for the result. The default depends on ``effect``.
+        event: None for messages, which are not recorded, like AMQP traffic.
+        needs_current_metadata: Wait until a majority has confirmed the node's metadata.
+        works_in_minority: Check the console's token without waiting for a majority. This is for commands
+            that are needed in an outage, and change no replicated data.
+        allows_console_vhost: This is for commands that inspect, move or repair replicas, and can neither add
+            messages nor change definitions. See ``management.internal_vhost``.
+    """
+
+    def register(command: _CommandType) -> _CommandType:
+        (command.result_type,) = get_args(cast(Any, command).__orig_bases__[0])
+        command.method, command.effect, command.runs_on, command.event = method, effect, runs_on, event
+        command.timeout_s = timeout_s or (COMMIT_TIMEOUT_S if effect == "write" else READ_TIMEOUT_S)
+        command.needs_current_metadata, command.works_in_minority = needs_current_metadata, works_in_minority
+        command.allows_console_vhost = allows_console_vhost
+        COMMANDS[method] = command
+        return command
+
+    return register
+
+
+def is_retryable(method: str) -> bool:
+    """Return whether ``method`` may be sent again after a failure that leaves its outcome unknown."""
+    return method in COMMANDS and COMMANDS[method].effect != "write"

@@ -1,0 +1,200 @@
+"""Machines, consoles and credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, TypedDict
+
+from msgspec import Meta
+
+from brokers.embedded.engine.control.api.base import (
+    Command,
+    Integer,
+    Result,
+    Table,
+    declare,
+)
+from brokers.embedded.engine.control.discovery import MachineState
+from brokers.embedded.engine.control.protocol import ATTACH, DISCOVER, JOIN
+from brokers.embedded.engine.credentials import Credential
+
+_Port = Annotated[int, Meta(ge=1, le=65_535)]
+
+
+class Invitation(TypedDict):
+    invitation: str
+    seconds: float
+
+
+@declare("invite", "write", "called node")
+class Invite(Command[Invitation]):
+    """Create an invitation. A caller without an audit database passes a ``report``, which all machines store."""
+
+    report: Table | None = None
+
+
+@declare("note_invitation", "write", "called node")
+class NoteInvitation(Command[None]):
+    """Store the audit report of an invitation."""
+
+    report: Table
+
+
+@declare("note_removal", "write", "called node")
+class NoteRemoval(NoteInvitation):
+    """Store an audit report of ``mqconsole cluster shrink``."""
+
+
+@declare(DISCOVER, "read", "called node")
+class Discover(Command[MachineState]):
+    """Return the machine's state for cluster formation. It needs no majority."""
+
+
+@declare(JOIN, "write", timeout_s=30)
+class Join(Command[dict[str, Any]]):
+    """Add a machine with one node to the cluster, and return the argument for ``ClusterConfig.join``.
+
+    A machine with the address of a lost machine replaces it and takes over its replicas. A machine that was
+    admitted but has never started its node, such as a founder, gets its configuration even without a majority.
+    """
+
+    invitation: str
+    host: str
+    certificate: str
+    amqp: _Port
+    peer: _Port
+    management: _Port
+    format: Integer
+    time: Integer
+    zone: str = ""
+
+
+@declare("remove_node", "write")
+class RemoveNode(Command[None]):
+    """Remove a node that has no replicas. It must be sent to another node."""
+
+    node: str
+
+
+@declare("reload_members", "write", "called node")
+class ReloadMembers(Command[None]):
+    """Reload the cluster's members from ``cluster.json``."""
+
+
+@declare("announce_host", "write", "called node", timeout_s=5)
+class AnnounceHost(Command[None]):
+    """Report that the node ``id`` has moved to ``host``. The called node verifies that in the background."""
+
+    id: Integer
+    host: str
+
+
+class LinkedHosts(TypedDict):
+    hosts: Mapping[str, str]
+
+
+@declare("linked_hosts", "read", "called node")
+class GetLinkedHosts(Command[LinkedHosts]):
+    """Return the hosts of the nodes that the called node has a link to, by node ID."""
+
+
+class ConsoleHost(TypedDict):
+    host: str
+
+
+@declare("console_host", "read", timeout_s=30, needs_current_metadata=True)
+class GetConsoleHost(Command[ConsoleHost]):
+    """Return the address of the machine that runs the console, or an empty string if none is recorded."""
+
+
+@declare("set_console_host", "write", timeout_s=30)
+class SetConsoleHost(Command[None]):
+    """Record the console's machine. A command with another ``console_token`` then fails with ``fenced``."""
+
+    host: str
+    token: str = ""
+
+
+class Attachment(TypedDict):
+    """The content of an attached home. It includes neither the cluster secret nor a machine's key."""
+
+    is_current: bool
+    cluster_id: str
+    name: str
+    next_id: int
+    nodes: list[dict[str, Any]]
+    certificates: list[str]
+    key: str
+    password: str
+
+
+@declare(ATTACH, "write", timeout_s=5)
+class Attach(Command[Attachment]):
+    """Attach a console. This needs no majority, so that a console can start during an outage and show it.
+
+    A caller that repeats it every ``ATTACH_INTERVAL_S`` identifies itself with ``console``.
+    """
+
+    console: str = ""
+
+
+@declare("reports", "read", "called node")
+class ListReports(Command[dict[str, Any]]):
+    """Return some of the machine's audit reports of one ``kind`` by time, except for the ``known`` times."""
+
+    kind: str
+    known: Sequence[str]
+
+
+class RotationStep(Command[Result]):
+    """A step of the rotation ``id``, which must include all ``nodes``. See ``management.rotation``."""
+
+    credential: Credential
+    id: str
+    nodes: Sequence[str]
+
+
+class AcceptedValues(TypedDict):
+    accepted: list[str]
+    revoked_connections: int
+
+
+@declare("rotation_status", "read", "called node")
+class RotationStatus(RotationStep[AcceptedValues]):
+    """Return the fingerprints of the accepted values, and how many connections use another value."""
+
+
+@declare("rotation_begin", "write", "called node")
+class RotationBegin(RotationStep[dict[str, str]]):
+    """Also accept the new ``value``. For certificates, generate a key instead, and return its ``certificate``."""
+
+    value: str = ""
+
+
+@declare("rotation_trust", "write", "called node")
+class RotationTrust(RotationStep[None]):
+    """Accept the next certificates of all machines, by host."""
+
+    certificates: Mapping[str, str]
+
+
+@declare("rotation_activate", "write", "called node")
+class RotationActivate(RotationStep[None]):
+    """Use the new value."""
+
+
+@declare("rotation_reconnect", "write", "called node")
+class RotationReconnect(RotationTrust):
+    """Reconnect to the peers with the new credential, and let calls with the old one finish."""
+
+
+@declare("rotation_retire", "write", "called node")
+class RotationRetire(RotationStep[None]):
+    """Reject the old values, and close the connections that authenticated with them."""
+
+
+@declare("rotation_note", "write", "called node")
+class RotationNote(RotationStep[None]):
+    """Store a report for the audit log. Any machine may run the console."""
+
+    report: Table

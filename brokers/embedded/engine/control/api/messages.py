@@ -1,0 +1,422 @@
+"""Messages, dead letters, replays and live tails."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal, NotRequired, TypedDict
+
+import msgspec
+
+from brokers.embedded.engine.control.api.base import (
+    COMMIT_TIMEOUT_S,
+    LISTING_TIMEOUT_S,
+    Command,
+    Integer,
+    Natural,
+    Positive,
+    QueueCommand,
+    Result,
+    Table,
+    VhostCommand,
+    declare,
+)
+from brokers.embedded.engine.control.message_rows import (
+    DeadLetterQueue,
+    DeadLetterSummary,
+    Message,
+    Replay,
+    TailBatch,
+    TimelineBucket,
+)
+
+DEFAULT_MAX_BODY_BYTES: Final = 64 * 1024
+DEFAULT_PREVIEW_BYTES: Final = 256
+"""The default numbers of bytes of each body in a response, and in a listing of the history."""
+_BATCH_TIMEOUT_S: Final = 10.0
+_HISTORY_TIMEOUT_S: Final = 15.0
+_TAIL_TIMEOUT_S: Final = 6.0
+"""Longer than a node waits for its peers, and shorter than the lease of a tail."""
+
+SearchGaps = Mapping[str, int]
+"""The number of messages that a search could not examine completely, by reason (``SearchGap``)."""
+GetOutcome = Literal["ack", "requeue", "reject"]
+
+
+class Published(TypedDict):
+    routed: bool
+    queues: NotRequired[list[str]]
+
+
+@declare("publish", "write", event=None, needs_current_metadata=True)
+class Publish(VhostCommand[Published]):
+    """Publish a message, and return when all queues have committed it. The encoding is ``string`` or ``base64``.
+
+    With ``actor``, publish as that user under all rules for AMQP clients, and return only ``routed``. That fails
+    with ``unavailable`` during a resource alarm.
+    """
+
+    payload: str
+    payload_encoding: str = "string"
+    exchange: str = ""
+    routing_key: str = ""
+    properties: Table = {}
+
+
+class FetchedMessage(TypedDict):
+    exchange: str
+    routing_key: str
+    redelivered: bool
+    message_count: int
+    header_bytes: int
+    body_bytes: int
+
+
+class Fetched(TypedDict):
+    """``data`` has the content header and the truncated body of each message in turn."""
+
+    messages: list[FetchedMessage]
+    data: bytes
+
+
+@declare("get_messages", "write", event=None, needs_current_metadata=True)
+class GetMessages(VhostCommand[Fetched]):
+    """Fetch messages as the ``actor``, and then settle all of them. If the command fails, they are requeued."""
+
+    name: str
+    count: Natural
+    outcome: GetOutcome
+    max_bytes: Natural | None = None
+
+
+class Selection(QueueCommand[Result], kw_only=True):
+    """Selects the messages at positions [``first``, ``until``) that match each of the other given criteria.
+
+    ``groups`` are IDs of dead-letter causes, and ``search`` is a search expression.
+    """
+
+    first: Natural = msgspec.field(default=0, name="from")
+    until: Natural = 2**53 - 1
+    positions: Sequence[Natural] | None = None
+    groups: Sequence[str] = ()
+    search: str = ""
+
+
+class Browsed(TypedDict):
+    messages: list[Message]
+    next: int | None
+    end: int
+    search_gaps: SearchGaps
+
+
+@declare("browse", "read", "queue leader", timeout_s=COMMIT_TIMEOUT_S)
+class Browse(Selection[Browsed]):
+    """List the messages in a queue without consuming them."""
+
+    count: Positive = 50
+    max_bytes: Natural = DEFAULT_MAX_BODY_BYTES
+    ready_only: bool = False
+    wire_headers: bool = False
+
+
+class Counted(TypedDict):
+    count: int
+    bytes: int
+    next: int | None
+    search_gaps: SearchGaps
+
+
+@declare("browse_count", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class BrowseCount(Selection[Counted]):
+    """Count the selected messages and their body bytes, up to ``count`` messages or a time limit."""
+
+    count: Positive | None = None
+
+
+class HistoryPage(TypedDict):
+    """The queue retains the positions [``oldest``, ``end``), of which [``first``, ``next``) were searched."""
+
+    oldest: int
+    end: int
+    first: int
+    next: int
+    complete: bool
+    messages: Sequence[Message]
+    search_gaps: SearchGaps
+
+
+@declare("history", "read", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
+class ReadHistory(QueueCommand[HistoryPage]):
+    """List retained messages, including acked ones, from the position ``first`` or the time ``at`` (ms).
+
+    Without either, a search runs backward from ``before``. ``consumer`` is a substring of a consumer's identity.
+    """
+
+    first: Natural | None = None
+    at: Natural | None = None
+    before: Natural | None = None
+    count: Positive = 50
+    max_bytes: Natural = DEFAULT_PREVIEW_BYTES
+    outcome: str = ""
+    consumer: str = ""
+    search: str = ""
+
+
+@declare("message", "read", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
+class ReadMessage(QueueCommand[Message]):
+    """Return a message with its trace. Fail with ``not-found`` if it is no longer retained."""
+
+    position: Natural
+    max_bytes: Natural = DEFAULT_MAX_BODY_BYTES
+
+
+class BodyChunk(TypedDict):
+    data: str
+    bytes: int
+
+
+@declare("body", "read", "queue leader", timeout_s=COMMIT_TIMEOUT_S)
+class ReadBody(QueueCommand[BodyChunk]):
+    """Return a chunk of a body in base64, starting at byte ``from``, and the size of the whole body."""
+
+    position: Natural
+    offset: Natural = msgspec.field(default=0, name="from")
+    max_bytes: Positive | None = None
+
+
+class Timeline(TypedDict):
+    buckets: list[TimelineBucket]
+
+
+@declare("timeline", "read", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
+class GetTimeline(QueueCommand[Timeline]):
+    """Split the queue's retained history into equal time ranges."""
+
+
+class Waiting(TypedDict):
+    messages: int
+    bytes: int
+    end: int
+    next: float | None
+    last: float | None
+
+
+@declare("waiting", "read", "queue leader")
+class CountWaiting(QueueCommand[Waiting], kw_only=True):
+    """Count the messages in a delayed exchange. ``next`` and ``last`` are the first and the last due time."""
+
+    kind: Literal["delayed"] = "delayed"
+
+
+class Released(TypedDict):
+    next: int | None
+    done: int
+    left: int
+
+
+@declare("release_delayed", "write", "queue leader")
+class ReleaseDelayed(Selection[Released], kw_only=True):
+    """Release a batch of delayed messages now, or discard them.
+
+    Messages that a full queue rejects remain and are retried automatically. Messages that are already in flight
+    cannot be discarded. Both count as ``left``.
+    """
+
+    kind: Literal["delayed"] = "delayed"
+    count: Positive = 100
+    discard: bool = False
+
+
+class DeadLetterQueues(TypedDict):
+    queues: list[DeadLetterQueue]
+    silent: list[str]
+
+
+@declare("dead_letter_queues", "read", timeout_s=LISTING_TIMEOUT_S)
+class ListDeadLetterQueues(Command[DeadLetterQueues]):
+    """List the queues that are dead-letter targets, or whose oldest message is a dead letter."""
+
+
+@declare("dead_letter_heads", "read", "called node")
+class DeadLetterHeads(Command[list[tuple[str, str]]]):
+    """List the queues that the node leads and whose oldest message is a dead letter."""
+
+
+@declare("dead_letter_groups", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class GroupDeadLetters(QueueCommand[DeadLetterSummary]):
+    """Count the oldest messages of a queue by dead-letter cause."""
+
+
+class Returned(TypedDict):
+    returned: int
+    watched: int
+
+
+class Batch(TypedDict):
+    """The result of a redrive or discard. With ``watch``, it includes that of ``count_returned``.
+
+    ``kept`` counts the skipped messages by reason, and ``kept_codes`` identifies the reasons (see ``text_codes``).
+    ``originals`` are the messages before an edit. The messages may end up in the ``reached`` dead-letter queues.
+    """
+
+    next: int | None
+    done: int
+    kept: Mapping[str, int]
+    kept_codes: Mapping[str, Table]
+    originals: list[Message]
+    reached: list[str]
+    may_be_duplicate: bool
+    returned: NotRequired[int]
+    watched: NotRequired[int]
+
+
+@declare("discard", "write", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class Discard(Selection[Batch]):
+    """Delete one batch. ``run`` is the ID of the operation: the same ``run`` and ``from`` return the same batch."""
+
+    run: str
+    count: Positive = 100
+    watch: Integer = -1
+
+
+@declare("redrive", "write", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class Redrive(Discard):
+    """Like ``discard``, but first publish the messages: to ``exchange``, ``to_queue``, or their source queues.
+
+    Without ``routing_key``, each message keeps its own. ``allowed_origins`` limits the source queues.
+    """
+
+    exchange: str | None = None
+    routing_key: str | None = None
+    to_queue: str | None = None
+    allowed_origins: frozenset[str] | None = None
+    may_be_duplicate: bool = False
+    edit: Table | None = None
+
+
+@declare("count_returned", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
+class CountReturned(QueueCommand[Returned]):
+    """Count the messages of the redrive ``run`` that were dead-lettered again into this queue.
+
+    Counting starts at the position ``from``, or else at the time ``since`` (ms), and reaches ``watched``.
+    """
+
+    run: str
+    first: Integer = msgspec.field(default=-1, name="from")
+    since: Natural = 0
+
+
+class ReplayRequest(QueueCommand[Result], kw_only=True):
+    """The filter of a replay (see ``HistoryFilter``), and its target: ``to_queue`` or ``to_exchange``."""
+
+    match_key: str = ""
+    match_headers: Mapping[str, str] = {}
+    search: str = ""
+    to_vhost: str | None = None
+    to_queue: str | None = None
+    to_exchange: str | None = None
+    to_routing_key: str | None = None
+
+
+class ReplaySummary(TypedDict):
+    inspected: int
+    counts: Mapping[str, int]
+    sizes: Mapping[str, int]
+    priorities: list[int]
+    has_deduplication_header: bool
+
+
+class ReplayPlan(TypedDict):
+    oldest: int
+    first: int
+    end: int
+    counted_to: int
+    count: int
+    bytes: int
+    messages: list[Message]
+    search_gaps: SearchGaps
+    summary: ReplaySummary
+
+
+@declare("replay_plan", "read", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
+class PlanReplay(ReplayRequest[ReplayPlan]):
+    """Count the messages at positions [``first``, ``end``) and times [``since``, ``until``) (ms).
+
+    The command has a time limit: repeat it with ``from`` until ``counted_to`` equals ``end``. ``preview`` is the
+    number of messages to return, and ``inspect`` reads every message even without a filter.
+    """
+
+    first: Natural | None = None
+    end: Natural | None = None
+    since: Natural | None = None
+    until: Natural | None = None
+    resume_at: Natural = msgspec.field(default=0, name="from")
+    preview: Natural = 0
+    inspect: bool = False
+
+
+@declare("replay_start", "write", "queue leader", timeout_s=_HISTORY_TIMEOUT_S)
+class StartReplay(ReplayRequest[Replay]):
+    """Start the job ``id``, which stops if it is not polled for a minute. A ``rate`` of 0 means no limit."""
+
+    id: str
+    first: Natural
+    end: Natural
+    rate: Natural = 0
+
+
+@declare("replay_status", "read")
+class GetReplayStatus(Command[Replay]):
+    """Return a job. Fail with ``not-found`` if its node has restarted, or ``unavailable`` if it is unreachable."""
+
+    id: str
+    node: str
+
+
+@declare("replay_cancel", "write", timeout_s=_HISTORY_TIMEOUT_S)
+class CancelReplay(GetReplayStatus):
+    """Stop a job, and return its status."""
+
+
+@declare("replay_hold", "write", "called node")
+class HoldReplay(Command[None]):
+    """Retain the messages from ``first`` on in the node's replica for ``seconds``. 0 releases the lease."""
+
+    group: Natural
+    owner: str
+    first: Natural
+    seconds: Natural
+
+
+@declare("tail", "read", timeout_s=_TAIL_TIMEOUT_S)
+class ReadTail(VhostCommand[TailBatch]):
+    """Return a sample of the messages that passed a queue or an exchange since the last read with this ``id``.
+
+    The first read starts the tail, and it ends if it is not read for ten seconds.
+    """
+
+    id: str
+    kind: Literal["queue", "exchange"]
+    name: str
+    search: str = ""
+
+
+@declare("tail_node", "read", "called node")
+class ReadTailHere(ReadTail):
+    """Return the node's part of ``tail``."""
+
+
+@declare("tail_stop", "read", timeout_s=_TAIL_TIMEOUT_S)
+class StopTail(Command[None]):
+    """End a tail."""
+
+    id: str
+
+
+@declare("tail_stop_node", "read", "called node")
+class StopTailHere(StopTail):
+    """End a tail on one node."""
+
+
+@declare("tails", "read", "called node")
+class ListTails(Command[list[dict[str, str]]]):
+    """List the ``vhost``, ``kind`` and ``name`` of the running tails."""

@@ -1,0 +1,208 @@
+"""Queues, exchanges and bindings."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, TypedDict
+
+from msgspec import Meta
+
+from brokers.embedded.engine.control.api.base import (
+    LISTING_TIMEOUT_S,
+    Command,
+    Event,
+    QueueCommand,
+    Result,
+    Table,
+    VhostCommand,
+    declare,
+)
+from brokers.embedded.engine.control.definition_rows import (
+    Binding,
+    DestinationKind,
+    EffectiveSettings,
+    Exchange,
+    RoutingResult,
+)
+from brokers.embedded.engine.control.gate_rows import MessageGroups
+from brokers.embedded.engine.control.listing import Listing, Query
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.amqp.properties import MAX_TTL_MS
+
+_ShortText = Annotated[str, Meta(max_length=500)]
+_Duration = Annotated[float, Meta(gt=0, le=MAX_TTL_MS // 1000)]
+_BINDING_ENDS: Final = ("source", "destination")
+
+
+class Declared(TypedDict):
+    name: str
+
+
+class Removed(TypedDict):
+    messages: int
+
+
+@declare("queue", "read", allows_console_vhost=True)
+class GetQueue(QueueCommand[Row]):
+    """Return one item of the snapshot's ``queues``."""
+
+
+@declare("queue_at_leader", "read", "queue leader")
+class GetQueueAtLeader(QueueCommand[Row]):
+    """Return a queue with its leader's current counts."""
+
+
+@declare("queue_settings", "read")
+class GetQueueSettings(QueueCommand[EffectiveSettings]):
+    """Return the policies that match a queue, and its effective settings."""
+
+
+@declare("declare_queue", "write", event=Event("declared", "queue"))
+class DeclareQueue(VhostCommand[Declared]):
+    """Declare a queue. Without ``name``, the node chooses one."""
+
+    name: str = ""
+    durable: bool = True
+    auto_delete: bool = False
+    arguments: Table = {}
+
+
+@declare("delete_queue", "write", event=Event("deleted", "queue"))
+class DeleteQueue(VhostCommand[Removed]):
+    """Delete a queue with its messages."""
+
+    name: str
+    if_unused: bool = False
+    if_empty: bool = False
+
+
+@declare("purge_queue", "write", event=Event("purged", "queue", is_metadata=False))
+class PurgeQueue(VhostCommand[Removed]):
+    """Delete the ready messages of a queue."""
+
+    name: str
+
+
+@declare("pause_queue", "write", "queue leader")
+class PauseQueue(QueueCommand[Row]):
+    """Stop deliveries indefinitely, for ``duration`` seconds, or ``until`` a time. Return the queue."""
+
+    by: _ShortText = ""
+    reason: _ShortText = ""
+    duration: _Duration | None = None
+    until: Annotated[float, Meta(gt=0, le=2**40)] | None = None
+    resume_rate: float | str | None = None
+
+
+@declare("restore_pause", "write")
+class RestorePause(PauseQueue):
+    """Pause a queue that an import has just declared, and that may still be electing its first leader."""
+
+
+@declare("resume_queue", "write", "queue leader")
+class ResumeQueue(QueueCommand[Row]):
+    """Resume deliveries and return the queue. Fail with ``conflict`` if a policy pauses it.
+
+    ``rate`` applies until no message is ready, or at most for ``duration`` seconds.
+    """
+
+    rate: float | str | None = None
+    duration: _Duration | None = None
+
+
+@declare("reset_breaker", "write", "queue leader")
+class ResetBreaker(QueueCommand[Row]):
+    """Close a queue's circuit breaker, and return the queue."""
+
+
+@declare("message_groups", "read", "queue leader")
+class GetMessageGroups(QueueCommand[MessageGroups]):
+    """List the largest and the blocked message groups. Their names are message data."""
+
+
+@declare("exchange", "read", timeout_s=LISTING_TIMEOUT_S)
+class GetExchange(VhostCommand[Exchange]):
+    """Return an exchange. ``statistics`` adds its traffic, and allows the default exchange."""
+
+    name: str
+    statistics: bool = False
+
+
+@declare("find_exchanges", "read", timeout_s=LISTING_TIMEOUT_S)
+class FindExchanges(Command[Listing[Exchange]]):
+    """Return a page of exchanges. ``statistics`` adds their traffic, and the default exchanges."""
+
+    query: Query = Query()
+    statistics: bool = False
+
+
+@declare("list_exchanges", "read", timeout_s=LISTING_TIMEOUT_S)
+class ListExchanges(Command[list[Exchange]]):
+    """List all matching exchanges, including the default exchange."""
+
+    vhost: str | None = None
+    name: str | None = None
+    statistics: bool = False
+
+
+@declare("declare_exchange", "write", event=Event("declared", "exchange"))
+class DeclareExchange(VhostCommand[None]):
+    """Declare an exchange."""
+
+    name: str
+    type: str = "direct"
+    durable: bool = True
+    auto_delete: bool = False
+    internal: bool = False
+    arguments: Table = {}
+
+
+@declare("delete_exchange", "write", event=Event("deleted", "exchange"))
+class DeleteExchange(VhostCommand[None]):
+    """Delete an exchange, if it exists."""
+
+    name: str
+    if_unused: bool = False
+
+
+class BindingsQuery(Command[Result]):
+    vhost: str | None = None
+    source: str | None = None
+    kind: DestinationKind | None = None
+    destination: str | None = None
+
+
+@declare("find_bindings", "read")
+class FindBindings(BindingsQuery[Listing[Binding]]):
+    """Return a page of the bindings in a virtual host. ``kind`` requires ``destination``."""
+
+    query: Query = Query()
+
+
+@declare("list_bindings", "read")
+class ListBindings(BindingsQuery[list[Binding]]):
+    """List all matching bindings, including the implicit ones of the default exchange."""
+
+
+@declare("bind", "write", event=Event("created", "binding", _BINDING_ENDS))
+class Bind(VhostCommand[None]):
+    """Bind a queue or an exchange to the exchange ``source``."""
+
+    source: str
+    destination: str
+    kind: DestinationKind = "queue"
+    routing_key: str = ""
+    arguments: Table = {}
+
+
+@declare("unbind", "write", event=Event("deleted", "binding", _BINDING_ENDS))
+class Unbind(Bind):
+    """Delete a binding."""
+
+
+@declare("trace", "read")
+class TraceRoute(VhostCommand[RoutingResult]):
+    """Route a message without publishing it."""
+
+    exchange: str = ""
+    routing_key: str = ""
+    headers: Table = {}

@@ -1,0 +1,233 @@
+"""Classifies dead letters by cause, so that messages that failed for the same reason form one group."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from hashlib import blake2b
+from typing import NamedTuple
+
+from brokers.content_encoding import ContentEncoding, DecompressionError
+from brokers.embedded.engine.control.celery_tasks import task_name
+from brokers.embedded.engine.control.error_headers import recorded_failure
+from brokers.embedded.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterSummary
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.routes import split_route
+
+EXCEPTION_HEADERS = (
+    "x-exception-message",  # Spring
+    "x-exception",
+    "x-exception-stacktrace",
+    "exception",
+    "exception-message",
+    "x-error",
+    "error",
+    "error-message",
+)
+"""Headers in which applications record the exception, the most informative first. See also ``error_headers``."""
+FAILED = "failed"
+"""The reason of a message that a framework, not the broker, moved to an error queue."""
+TASK_SHAPE = "Celery task"
+MAX_PARSED_BODY_BYTES = 64 * 1024
+"""Larger bodies are not parsed to determine their format (see ``body_shape``)."""
+MAX_TASK_PREFIX_BYTES = 4096
+MAX_TEXT_LENGTH = 200
+MAX_SHAPE_KEYS = 8
+
+_VARIABLE_PARTS = re.compile(
+    r"[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}|\b[0-9a-fA-F]{12,}\b|\d+"
+)
+
+
+class LastDeath(NamedTuple):
+    """Why and in which queue a message last died, and how it was routed there. ``queue`` is empty if unknown."""
+
+    reason: str
+    queue: str
+    exchange: str
+    routing_key: str
+
+
+class Cause(NamedTuple):
+    """The attributes that the dead letters of one group share. Numbers and IDs in texts are replaced by ``#``."""
+
+    reason: str
+    queue: str
+    routing_key: str
+    exception: str
+    shape: str
+    task: str = ""
+    """The name of the Celery task, including its digits."""
+
+    @property
+    def identity(self) -> str:
+        """A hash of the cause that is stable across nodes and processes."""
+        # Stored operations select by this hash, so it must stay the same for causes without a task.
+        text = json.dumps(self if self.task else self[:-1], ensure_ascii=True).encode()
+        return blake2b(text, digest_size=8).hexdigest()
+
+
+def cause_of(route: bytes, header: bytes, body: bytes) -> Cause:
+    """Return the cause of a dead letter. The reason is empty if no death is recorded."""
+    return cause_from_headers(decode_properties(header).headers or {}, split_route(route)[1], body)
+
+
+def cause_from_headers(headers: Mapping[str, object], key: str, body: bytes) -> Cause:
+    """Like ``cause_of``, for a message with decoded ``headers`` and the routing key ``key``."""
+    death = last_death(headers)
+    details = cause_details(headers, key)
+    task = task_name(headers, b"") or task_name({}, _beginning_of(body))
+    return Cause(
+        death.reason if death is not None else "",
+        death.queue if death is not None else "",
+        _normalize(details["routing_key"]),
+        _normalize(details["exception"]),
+        TASK_SHAPE if task else body_shape(body),
+        task,
+    )
+
+
+def _beginning_of(body: bytes) -> bytes:
+    """Return enough of the decompressed body for the name and ID with which a Celery task starts."""
+    try:
+        return (
+            ContentEncoding()
+            .for_body(body)
+            .decompress(body, MAX_TASK_PREFIX_BYTES)
+            .data[:MAX_TASK_PREFIX_BYTES]
+        )
+    except DecompressionError:
+        return b""
+
+
+def cause_details(headers: Mapping[str, object], key: str) -> dict[str, str]:
+    """Return the message's routing key and exception text, without replacing numbers and IDs."""
+    death = last_death(headers)
+    return {
+        "routing_key": _sanitize(death.routing_key if death is not None else key),
+        "exception": _sanitize(_exception(headers)),
+    }
+
+
+def last_death(headers: Mapping[str, object]) -> LastDeath | None:
+    """Return the latest ``x-death`` entry, or else the failure that a framework recorded, or None."""
+    death = _latest_x_death(headers)
+    if death is None and (failure := recorded_failure(headers)) is not None:
+        return LastDeath(FAILED, failure.queue, failure.exchange, failure.routing_key)
+    return death
+
+
+def _latest_x_death(headers: Mapping[str, object]) -> LastDeath | None:
+    deaths = headers.get("x-death")
+    latest = deaths[0] if isinstance(deaths, list) and deaths else None
+    if not isinstance(latest, dict):
+        return None
+    queue, exchange, keys = latest.get("queue"), latest.get("exchange"), latest.get("routing-keys")
+    if not isinstance(queue, str):
+        return None
+    key = keys[0] if isinstance(keys, list) and keys else ""
+    return LastDeath(
+        str(latest.get("reason", "")),
+        queue,
+        exchange if isinstance(exchange, str) else "",
+        key if isinstance(key, str) else "",
+    )
+
+
+def body_shape(body: bytes) -> str:
+    """Describe the format of a body: the keys of a JSON object, or a type such as text or binary."""
+    if not body:
+        return "empty"
+    try:
+        body, is_complete = ContentEncoding().for_body(body).decompress(body, MAX_PARSED_BODY_BYTES)
+    except DecompressionError:
+        return "binary"
+    if len(body) > MAX_PARSED_BODY_BYTES or not is_complete:
+        return "large"
+    start = body.lstrip()[:1]
+    if start in (b"{", b"["):
+        try:
+            return _json_shape(json.loads(body))
+        except (ValueError, RecursionError):
+            return "text, looks like JSON and is not"
+    try:
+        body.decode()
+    except UnicodeDecodeError:
+        return "binary"
+    return "XML" if start == b"<" else "text"
+
+
+def _json_shape(value: object) -> str:
+    if isinstance(value, dict):
+        keys = sorted(value)
+        names = ", ".join(_normalize(key)[:40] for key in keys[:MAX_SHAPE_KEYS])
+        more = ", …" if len(keys) > MAX_SHAPE_KEYS else ""
+        return f"JSON {{{names}{more}}}"
+    if isinstance(value, list):
+        return f"JSON [{_json_shape(value[0])}]" if value and isinstance(value[0], dict) else "JSON array"
+    return "JSON"
+
+
+def _exception(headers: Mapping[str, object]) -> str:
+    if (failure := recorded_failure(headers)) is not None and failure.summary:
+        return failure.summary
+    for name in EXCEPTION_HEADERS:
+        value = headers.get(name)
+        if isinstance(value, str) and value.strip():
+            return value.strip().splitlines()[0]
+    return ""
+
+
+def _sanitize(text: str) -> str:
+    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")[: 2 * MAX_TEXT_LENGTH]
+
+
+def _normalize(text: str) -> str:
+    return _VARIABLE_PARTS.sub("#", _sanitize(text))[:MAX_TEXT_LENGTH]
+
+
+MAX_GROUPS = 200
+"""Maximum number of dead-letter groups (one per cause) in a result. The largest groups are returned."""
+HISTOGRAM_BUCKETS = 48
+"""Number of buckets in the histogram of dead-letter arrival times."""
+
+
+def group_by_cause(labels: Mapping[int, tuple[Cause, int]], messages: int, end: int) -> DeadLetterSummary:
+    """Group dead letters by cause, largest group first, and add a histogram of arrival times.
+
+    ``labels`` maps each message's queue position to its cause and its arrival time in ms (0 if unknown).
+    """
+    counts: Counter[Cause] = Counter()
+    first: dict[Cause, tuple[int, int]] = {}
+    newest: dict[Cause, int] = {}
+    for position, (cause, stamp) in labels.items():
+        counts[cause] += 1
+        if cause not in first or stamp < first[cause][1]:
+            first[cause] = (position, stamp)
+        newest[cause] = max(newest.get(cause, 0), stamp)
+    groups = tuple(
+        DeadLetterGroup(
+            id=cause.identity,
+            **cause._asdict(),
+            count=count,
+            position=first[cause][0],
+            oldest=first[cause][1] / 1000 or None,
+            newest=newest[cause] / 1000 or None,
+        )
+        for cause, count in counts.most_common(MAX_GROUPS)
+    )
+    over_time = tuple(_histogram([stamp for _, stamp in labels.values() if stamp]))
+    return DeadLetterSummary(groups, len(counts), len(labels), messages, end, over_time)
+
+
+def _histogram(stamps: list[int]) -> Iterator[Bucket]:
+    if not stamps:
+        return
+    oldest, newest = min(stamps), max(stamps)
+    width = max(1000.0, (newest - oldest + 1) / HISTOGRAM_BUCKETS)
+    counts = Counter(int((stamp - oldest) / width) for stamp in stamps)
+    for bucket in range(max(counts) + 1):
+        at = (oldest + bucket * width) / 1000
+        yield Bucket(at=at, seconds=width / 1000, count=counts[bucket])

@@ -1,0 +1,317 @@
+"""RabbitMQ's definitions format (https://www.rabbitmq.com/docs/definitions).
+
+``SECTIONS`` declares each section once. ``Item`` applies that declaration to one JSON object, and is the only
+code that knows the variants which RabbitMQ's releases and handwritten files use. It accepts any values: the control
+method that creates an item validates them. See decision 0115.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final
+
+from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX
+from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
+
+Row = Mapping[str, Any]
+Definitions = Mapping[str, Sequence[Row]]
+"""Maps each section, such as ``queues``, to the JSON objects of its items."""
+
+GLOBAL_PARAMETERS: Final = "global_parameters"
+OPERATOR_POLICY: Final = "operator_policy"
+VHOST_LIMITS: Final = "vhost-limits"
+"""The ``component`` values of the runtime parameters that the embedded cluster supports."""
+UNDEFINED: Final = "undefined"
+"""The queue type that some RabbitMQ releases export for a queue or a virtual host that has none."""
+NAME_FIELDS: Final = ("vhost", "component", "name", "user", "exchange", "source", "destination")
+"""The fields that contain a name, in any section."""
+VHOST_FIELDS: Final = (
+    "name",
+    "description",
+    "tags",
+    "default_queue_type",
+    "protected_from_deletion",
+    "tracing",
+)
+"""Depending on the release, these fields are at the top level of a virtual host, in ``metadata``, or in both."""
+_CLUSTER_IDENTITY: Final = ("cluster_name", "cluster_tags", CLUSTER_ID, "imported_definition_hash_value")
+
+
+def split_tags(tags: object) -> object:
+    """Split the comma-separated form of user or vhost tags. Return any other value unchanged."""
+    return [tag.strip() for tag in tags.split(",") if tag.strip()] if isinstance(tags, str) else tags
+
+
+def without_nulls(row: Row) -> dict[str, Any]:
+    return {name: value for name, value in row.items() if value is not None}
+
+
+def _table(value: object) -> object:
+    """Convert an empty table, which Erlang encodes as a list."""
+    return {} if value == [] else value
+
+
+def _pairs(value: object) -> object:
+    """Convert a list of ``[key, value]`` pairs, as ``rabbitmqctl`` exports an operator policy's definition."""
+    if isinstance(value, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in value):
+        return {str(key): entry for key, entry in value}
+    return value
+
+
+def _arguments(value: object) -> object:
+    if isinstance(value, Mapping) and value.get(QUEUE_TYPE) == UNDEFINED:
+        return {name: argument for name, argument in value.items() if name != QUEUE_TYPE}
+    return _table(value)
+
+
+def _flag(value: object) -> object:
+    """Convert a flag that is written as a string. RabbitMQ accepts that for exchanges, but not for queues."""
+    return value == "true" if value in ("true", "false") else value
+
+
+def _flatten_vhost(row: Row) -> Row:
+    metadata = _table(row.get("metadata", {}))
+    if not isinstance(metadata, Mapping):
+        return row
+    return without_nulls(metadata) | {name: row[name] for name in VHOST_FIELDS if name in row}
+
+
+def _read_parameter(row: Row) -> Row:
+    component, value = row.get("component"), row.get("value")
+    if component == OPERATOR_POLICY and isinstance(value, Mapping):
+        return {**row, "value": Item("policies", value).fields}
+    return {**row, "value": _table(value)} if component == VHOST_LIMITS else row
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """The declaration of a section of the definitions."""
+
+    label: str
+    """The format of the text that identifies an item within its virtual host."""
+    key: tuple[str, ...]
+    """The fields that identify an item. Each is a required string."""
+    optional_key: tuple[str, ...] = ()
+    """Further identifying fields, which have defaults."""
+    defaults: Row = field(default_factory=dict)
+    variants: Mapping[str, Callable[[object], object]] = field(default_factory=dict)
+    """For each field that has several notations, the function that returns the usual one."""
+    reshape: Callable[[Row], Row] = dict
+    """Converts the variants that involve several fields."""
+
+
+SECTIONS: Final = {
+    "vhosts": Section(
+        "virtual host '{name}'",
+        ("name",),
+        defaults={"tags": []},
+        variants={"tags": split_tags},
+        reshape=_flatten_vhost,
+    ),
+    "users": Section(
+        "user '{name}'", ("name",), defaults={"tags": []}, variants={"tags": split_tags, "limits": _table}
+    ),
+    "permissions": Section("permission of '{user}'", ("vhost", "user")),
+    "topic_permissions": Section(
+        "topic permission of '{user}' on '{exchange}'", ("vhost", "user", "exchange")
+    ),
+    "parameters": Section("{component} '{name}'", ("vhost", "component", "name"), reshape=_read_parameter),
+    "policies": Section(
+        "policy '{name}'",
+        ("vhost", "name"),
+        defaults={"apply-to": "all", "priority": 0},
+        variants={"definition": _pairs},
+    ),
+    "exchanges": Section(
+        "exchange '{name}'",
+        ("vhost", "name"),
+        defaults={"type": "direct", "durable": True, "arguments": {}},
+        variants={"arguments": _arguments, "durable": _flag, "auto_delete": _flag, "internal": _flag},
+    ),
+    "queues": Section(
+        "queue '{name}'",
+        ("vhost", "name"),
+        defaults={"durable": True, "arguments": {}},
+        variants={"arguments": _arguments},
+    ),
+    "bindings": Section(
+        "binding '{source}' → {destination_type} '{destination}' with key '{routing_key}'",
+        ("vhost", "source", "destination_type", "destination"),
+        optional_key=("routing_key", "arguments"),
+        defaults={"routing_key": "", "arguments": {}},
+        variants={"arguments": _table},
+    ),
+    GLOBAL_PARAMETERS: Section("global parameter '{name}'", ("name",)),
+}
+"""The sections, in dependency order."""
+_UNKNOWN_SECTION: Final = Section("{noun} '{name}'", (), optional_key=NAME_FIELDS)
+
+
+@dataclass(frozen=True, eq=False)
+class Item:
+    """A queue, user or other definition, with its JSON object ``row`` as it was written.
+
+    Items are equal if they define the same object, even with different settings.
+    """
+
+    section: str
+    row: Row
+
+    @property
+    def declaration(self) -> Section:
+        return SECTIONS.get(self.section, _UNKNOWN_SECTION)
+
+    @cached_property
+    def fields(self) -> Row:
+        """The fields that the item specifies, in their usual notation."""
+        variants, row = self.declaration.variants, self.declaration.reshape(without_nulls(self.row))
+        return {name: variants[name](value) if name in variants else value for name, value in row.items()}
+
+    def __getitem__(self, name: str) -> Any:
+        """Return the value of a field, its default, or None."""
+        return self.fields.get(name, self.declaration.defaults.get(name))
+
+    __iter__ = None  # Otherwise Python would iterate with ``__getitem__``, which never raises.
+
+    @cached_property
+    def _key(self) -> tuple[str, ...]:
+        # Invalid values may be unhashable, and brokers reorder arguments.
+        optional = (
+            json.dumps(self[name] or None, sort_keys=True, default=repr)
+            for name in self.declaration.optional_key
+        )
+        return (self.section, *(repr(self.row.get(name)) for name in self.declaration.key), *optional)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Item) and self._key == other._key
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    @property
+    def label(self) -> str:
+        """A text that identifies the item, such as ``queue 'orders' in vhost '/'``."""
+        names = {name: self[name] for name in (*self.declaration.key, *self.declaration.optional_key)}
+        text = self.declaration.label.format(noun=self.section.removesuffix("s").replace("_", " "), **names)
+        if names.get("arguments"):
+            text += f" and {json.dumps(names['arguments'], sort_keys=True, ensure_ascii=False)}"
+        return f"{text} in vhost '{self['vhost']}'" if "vhost" in self.row else text
+
+    @property
+    def references(self) -> dict[str, str]:
+        """The section of the object that each field of the key names. ``name`` refers to the item itself."""
+        destination = "queues" if self["destination_type"] == "queue" else "exchanges"
+        sections = {"vhost": "vhosts", "user": "users", "exchange": "exchanges", "source": "exchanges"}
+        sections |= {"destination": destination, "name": self.section}
+        return {name: section for name, section in sections.items() if name in self.declaration.key}
+
+    @property
+    def ends(self) -> list[Item]:
+        """The source and the destination of a binding, without their settings. Empty for other items."""
+        return [
+            Item(section, {"vhost": self["vhost"], "name": self[name]})
+            for name, section in self.references.items()
+            if name in ("source", "destination")
+        ]
+
+    @property
+    def is_reserved(self) -> bool:
+        """True if only a broker can create the item, as with a predeclared exchange or a server-named queue."""
+        name = str(self["name"])
+        match self.section:
+            case "exchanges":
+                return name == DEFAULT_EXCHANGE or name.startswith(RESERVED_PREFIX)
+            case "queues":
+                return name.startswith(RESERVED_PREFIX)
+            case "bindings":
+                return self["source"] == DEFAULT_EXCHANGE or any(
+                    end.section == "queues" and end.is_reserved for end in self.ends
+                )
+            case _:
+                return self.section == GLOBAL_PARAMETERS and name == CLUSTER_ID
+
+    @property
+    def is_cluster_identity(self) -> bool:
+        """True if the item describes one particular cluster, and is therefore not part of a backup."""
+        return self.section == GLOBAL_PARAMETERS and self["name"] in _CLUSTER_IDENTITY
+
+    @property
+    def policy(self) -> Policy | None:
+        """The policy or operator policy that the item defines, if it is one and is well-formed."""
+        is_operator = self.section == "parameters" and self["component"] == OPERATOR_POLICY
+        value = self["value"] if is_operator else self.row if self.section == "policies" else None
+        if not isinstance(value, Mapping):
+            return None
+        rules = Item("policies", value)
+        pattern, priority, definition = rules["pattern"], rules["priority"], rules["definition"]
+        if not (isinstance(pattern, str) and isinstance(priority, int) and isinstance(definition, Mapping)):
+            return None
+        return Policy(
+            self["vhost"], self["name"], pattern, rules["apply-to"], priority, definition, is_operator
+        )
+
+    def differing_fields(self, present: Item) -> list[str]:
+        """Return the names of the fields in which the existing item ``present`` differs from this one.
+
+        Except for limits, a field that only one side has is skipped, because releases export different fields.
+        """
+        saved = self.fields
+        existing = {"limits": {}, **present.fields} if self.section == "users" else present.fields
+        return sorted(
+            name for name in saved.keys() & existing.keys() if not _is_same(name, saved[name], existing[name])
+        )
+
+
+def _is_same(name: str, saved: Any, present: Any) -> bool:
+    if name == "tags" and isinstance(saved, list) and isinstance(present, list):
+        return set(map(str, saved)) == set(map(str, present))
+    if isinstance(saved, Mapping) and isinstance(present, Mapping):
+        # Brokers add these keys with their defaults.
+        implied = {"arguments": (QUEUE_TYPE,), "value": ("apply-to", "priority")}.get(name, ())
+        keys = (saved.keys() | present.keys()) - (set(implied) - (saved.keys() & present.keys()))
+        if "stream" in (saved.get(QUEUE_TYPE), present.get(QUEUE_TYPE)):  # It is never a default.
+            keys.add(QUEUE_TYPE)
+        return all(key in saved and key in present and saved[key] == present[key] for key in keys)
+    return bool(saved == present) or (name == "default_queue_type" and UNDEFINED in (saved, present))
+
+
+def is_section(rows: object) -> bool:
+    """Return whether a JSON value is a list of objects."""
+    return isinstance(rows, list) and all(isinstance(row, dict) for row in rows)
+
+
+def items_of(definitions: Definitions, *sections: str) -> list[Item]:
+    """Return the items of ``sections``, or by default of all sections."""
+    return [Item(section, row) for section in sections or definitions for row in definitions.get(section, ())]
+
+
+def definitions_of(items: Iterable[Item], sections: Iterable[str] = ()) -> dict[str, list[Row]]:
+    """Group ``items`` by section. The result contains ``sections`` even if they are empty."""
+    definitions: dict[str, list[Row]] = {section: [] for section in sections}
+    for item in items:
+        definitions.setdefault(item.section, []).append(item.row)
+    return definitions
+
+
+def for_backup(definitions: Definitions) -> dict[str, list[Any]]:
+    """Remove the cluster's identity, and the section of the global parameters if it has nothing else."""
+    sections = {section: list(rows) for section, rows in definitions.items() if section != GLOBAL_PARAMETERS}
+    return sections | definitions_of(
+        item for item in items_of(definitions, GLOBAL_PARAMETERS) if not item.is_cluster_identity
+    )
+
+
+def compare(saved: Iterable[Item], present: Definitions) -> tuple[list[Item], dict[Item, list[str]]]:
+    """Return the ``saved`` items that are not ``present``, and the differing fields of those that differ."""
+    items, existing = dict.fromkeys(saved), {item: item for item in items_of(present)}
+    different = {
+        item: fields
+        for item in items
+        if item in existing and (fields := item.differing_fields(existing[item]))
+    }
+    return [item for item in items if item not in existing], different

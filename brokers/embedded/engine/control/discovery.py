@@ -1,0 +1,43 @@
+"""The wire format of the ``discover`` call, with which a machine reports its state (see ``core.formation``)."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any, TypedDict
+
+from brokers.embedded.engine.config import ConfigError, NodeConfig
+from brokers.embedded.engine.control.protocol import ControlError, bad_request, validate
+from brokers.embedded.engine.core.formation import Applicant, Empty, Member
+
+
+class MachineState(TypedDict, total=False):
+    """Either the state of a machine without data, or that of a member."""
+
+    empty: Empty
+    member: Member
+
+
+def encode_answer(answer: Empty | Member) -> dict[str, Any]:
+    return {"empty" if isinstance(answer, Empty) else "member": asdict(answer)}
+
+
+def parse_answer(data: Any) -> Empty | Member:
+    """Parse a result of ``encode_answer``, ignoring unknown fields. Raise ``ControlError`` if it is invalid."""
+    try:
+        state = validate(data, MachineState)
+        if "empty" not in state:
+            return state["member"]
+        empty = state["empty"]
+        if empty.promise is not None and not empty.promise.founders:
+            raise bad_request("its plan has no founders")
+        for machine in (empty.machine, *(empty.promise.founders if empty.promise else ())):
+            node_config(machine).validate()
+    except (ConfigError, ControlError, KeyError) as error:
+        raise bad_request(f"the machine's state is invalid: {error!r:.200}") from error
+    return empty
+
+
+def node_config(machine: Applicant, node_id: int = 0, name: str = "the new node") -> NodeConfig:
+    return NodeConfig(
+        node_id, name, machine.host, machine.amqp, machine.peer, machine.management, machine.certificate
+    )

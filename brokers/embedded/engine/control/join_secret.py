@@ -1,0 +1,92 @@
+"""The join secret (``MQ_JOIN_SECRET_FILE``): an invitation that every member accepts and that does not expire.
+
+It uses the handshake of invitations, inside TLS 1.3, so it is never sent and an observer learns nothing that
+could be used to guess it. A server that impersonates a peer does receive one proof; the key is derived with scrypt
+to make guessing from that proof expensive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.control.protocol import auth_failed
+from brokers.environment import env
+
+MIN_SECRET_LENGTH: Final = 16
+RELOAD_INTERVAL_S: Final = 2.0
+
+_log = logging.getLogger(__name__)
+
+
+def read_key() -> bytes | None:
+    """Return the handshake key for the join secret, or None if none is configured. Raises ``ConfigError``."""
+    path = env.MQ_JOIN_SECRET_FILE
+    if not path:
+        return None
+    try:
+        secret = Path(path).read_bytes().strip()
+    except OSError as error:
+        raise ConfigError(f"MQ_JOIN_SECRET_FILE: cannot read {path}: {error.strerror}") from error
+    if len(secret) < MIN_SECRET_LENGTH:
+        raise ConfigError(
+            f"MQ_JOIN_SECRET_FILE: {path} must hold at least {MIN_SECRET_LENGTH} characters, not "
+            f"{len(secret)}; create a secret with: openssl rand -hex 32"
+        )
+    return _derive_key(secret)
+
+
+def require_key() -> bytes:
+    """Return the handshake key for the join secret. Raise ``ConfigError`` if none is configured."""
+    key = read_key()
+    if key is None:
+        raise ConfigError("MQ_PEERS needs MQ_JOIN_SECRET_FILE: a file with the same secret on every machine")
+    return key
+
+
+@lru_cache(maxsize=1)
+def _derive_key(secret: bytes) -> bytes:
+    # The salt is fixed because machines that have never met must derive the same key.
+    return hashlib.scrypt(secret, salt=b"mqconsole join secret, version 1", n=2**14, r=8, p=1, dklen=32)
+
+
+def check_shown_certificate(hello: dict[str, Any], own_certificate: str | None) -> None:
+    """Raise ``ControlError`` unless the client saw this server's certificate, and not a man in the middle."""
+    if own_certificate is None or hello.get("shown") != own_certificate:
+        raise auth_failed("a different server answered at this address; no secret was sent to it")
+
+
+class JoinSecret:
+    """The join secret of a running process, which follows changes to the file. Raises ``ConfigError``."""
+
+    def __init__(self) -> None:
+        self._key = read_key()
+
+    def key(self) -> bytes:
+        """Return the current key. Raise ``ControlError`` if this machine has no join secret."""
+        if self._key is None:
+            raise auth_failed(
+                "this member of the cluster has no join secret; set MQ_JOIN_SECRET_FILE and restart it"
+            )
+        return self._key
+
+    async def follow_file(self) -> None:
+        """Reload the file until canceled. While the file is invalid, the previous secret stays in use."""
+        last_problem = ""
+        while self._key is not None:
+            await asyncio.sleep(RELOAD_INTERVAL_S)
+            try:
+                key = await asyncio.to_thread(read_key)
+            except ConfigError as error:
+                if str(error) != last_problem:
+                    _log.warning("%s; the previous join secret stays in use", error)
+                last_problem = str(error)
+                continue
+            if key != self._key:
+                _log.info("the join secret has changed")
+            self._key, last_problem = key, ""

@@ -1,0 +1,104 @@
+"""Headers and edits applied to redriven and replayed messages, by nodes and by the RabbitMQ adapter."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from brokers.embedded.engine.control.dead_letter_causes import cause_of
+from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties
+from brokers.embedded.engine.control.message_rows import Message
+from brokers.embedded.engine.control.protocol import bad_params, conflict, validate
+from brokers.embedded.engine.core.amqp.properties import (
+    HEADERS,
+    decode_properties,
+    encode_header,
+    property_offset,
+)
+from brokers.embedded.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.core.amqp.table_edit import encode_edited_table
+from brokers.embedded.engine.core.messages.dead_lettering import (
+    encode_long_field,
+    mark_republished,
+    rewrite_header,
+)
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+
+MAX_EDITABLE_BYTES = 4 << 20
+"""Maximum size of a body that can be edited, because the original is stored in full."""
+REDRIVEN_FROM_HEADER, REDRIVEN_POSITION_HEADER, REDRIVE_ID_HEADER, DUPLICATE_HEADER = (
+    "x-redriven-from",
+    "x-redriven-position",
+    "x-redrive-id",
+    "x-redrive-duplicate",
+)
+"""The headers of a redriven message: its dead-letter queue, its position there, the ID of the redrive operation,
+and a flag that it may have been redriven before.
+"""
+_DEATH_HEADER_PREFIXES = ("x-death", "x-first-death-", "x-last-death-")
+_EMPTY_TABLE = bytes(4)
+
+
+def add_redrive_headers(
+    header: bytes,
+    queue: str,
+    position: int,
+    run: str,
+    *,
+    may_be_duplicate: bool,
+    drop: frozenset[str] = frozenset(),
+) -> bytes:
+    """Return the content header with the redrive headers added and the headers in ``drop`` removed.
+
+    ``run`` is the ID of the redrive operation.
+    """
+    marks = {
+        REDRIVEN_FROM_HEADER: encode_field(REDRIVEN_FROM_HEADER, queue),
+        REDRIVEN_POSITION_HEADER: encode_long_field(REDRIVEN_POSITION_HEADER, position),
+        REDRIVE_ID_HEADER: encode_field(REDRIVE_ID_HEADER, run),
+    }
+    if may_be_duplicate:
+        marks[DUPLICATE_HEADER] = encode_field(DUPLICATE_HEADER, True)
+    return rewrite_header(mark_republished(header), marks, DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop)
+
+
+def original_as_json(route: bytes, header: bytes, body: bytes) -> Message:
+    """Return the whole unedited message as JSON. Raise ControlError ``conflict`` if it is too large."""
+    if len(body) > MAX_EDITABLE_BYTES:
+        raise conflict(
+            f"a body of {len(body)} bytes is too large to edit; the limit is {MAX_EDITABLE_BYTES} bytes"
+        )
+    row = message_to_json(route, header, body, MAX_EDITABLE_BYTES)
+    return {**row, "group": cause_of(route, header, body).identity}
+
+
+def apply_edit(edit: Mapping[str, Any], header: bytes, body: bytes) -> tuple[bytes, bytes]:
+    """Return the header and body after an operator's edit. Without ``payload``, the body is unchanged.
+
+    The death headers are preserved, and all headers keep their wire types. Raise ControlError ``bad-params``
+    if the edit is invalid.
+    """
+    if edit.get("payload") is not None:
+        body = parse_payload(
+            validate(edit["payload"], str, "payload"), edit.get("payload_encoding", "string")
+        )
+    properties = parse_properties(validate(edit.get("properties", {}), dict[str, object], "properties"))
+    headers = decode_properties(header).headers or {}
+    deaths = {name: value for name, value in headers.items() if name.startswith(_DEATH_HEADER_PREFIXES)}
+    edited_headers = {
+        n: v for n, v in (properties.headers or {}).items() if not n.startswith(_DEATH_HEADER_PREFIXES)
+    }
+    try:
+        start = property_offset(header, HEADERS)
+        fields = encode_edited_table(
+            {**edited_headers, **deaths}, _EMPTY_TABLE if start is None else header[start:]
+        )
+        template = encode_header(replace(properties, headers={}), len(body))
+    except ValueError as error:
+        raise bad_params(str(error)) from error
+    start = property_offset(template, HEADERS) or 0
+    return template[:start] + fields + template[start + len(_EMPTY_TABLE) :], body
+
+
+REPLAYED_FROM = "x-replayed-from"

@@ -1,0 +1,617 @@
+"""The sans-I/O connection state machine, from the protocol header to the final ``close-ok``.
+
+The driver, which owns the socket, calls ``receive``, ``tick`` and ``on_socket_closed``, and writes the result
+of ``take_output``. It closes the socket once ``is_closed`` is true and all output is written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+from brokers.embedded.engine.core.amqp import constants as c
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.assembly import PUBLISH
+from brokers.embedded.engine.core.amqp.channel import Channel, ChannelState
+from brokers.embedded.engine.core.amqp.constants import ConnectionSettings, ConnectionState
+from brokers.embedded.engine.core.amqp.control import handle_control_frame
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.frames import (
+    HEARTBEAT,
+    frame_not_expected,
+    method_frame,
+    unknown_frame,
+)
+from brokers.embedded.engine.core.amqp.limits import TIME_SLICE_S
+from brokers.embedded.engine.core.amqp.routes import RouteCache
+from brokers.embedded.engine.core.amqp.scanner import scan
+from brokers.embedded.engine.core.client import Counts
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.amqp.consumer import Consumer
+    from brokers.embedded.engine.core.amqp.port import Broker
+    from brokers.embedded.engine.core.amqp.table import Table
+    from brokers.embedded.engine.core.client import Delivery
+    from brokers.embedded.engine.core.metadata.oauth_scopes import Token
+
+_MAX_CHUNKS = 64
+"""Buffered socket reads are joined above this count, because the overhead of small chunks exceeds their contents.
+"""
+MAX_LOGIN_LANES = 32
+"""Number of round-robin scheduling queues (lanes) for the input of connections that have not logged in yet.
+
+Source addresses share them, so that many addresses cannot crowd out the lanes of authenticated users.
+"""
+
+
+class ReadBuffer:
+    """Unprocessed input, with the number of bytes needed before parsing can continue."""
+
+    __slots__ = ("_chunks", "_needed", "_size")
+
+    def __init__(self) -> None:
+        self._chunks: list[bytes] = []
+        self._size = 0
+        self._needed = 1
+
+    def __bool__(self) -> bool:
+        return bool(self._chunks)
+
+    def __contains__(self, marker: bytes) -> bool:
+        return any(marker in chunk for chunk in self._chunks)
+
+    def add(self, data: bytes) -> None:
+        self._chunks.append(data)
+        self._size += len(data)
+        if len(self._chunks) > _MAX_CHUNKS:
+            self._chunks = [b"".join(self._chunks)]
+
+    @property
+    def has_enough(self) -> bool:
+        return self._size >= self._needed
+
+    def take(self) -> bytes:
+        """Remove and return all buffered bytes."""
+        chunks = self._chunks
+        self.clear()
+        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
+
+    def put_back(self, rest: bytes, needed: int) -> None:
+        """Store unparsed input. Parsing is retried once ``needed`` bytes are buffered."""
+        self._chunks, self._size, self._needed = [rest], len(rest), needed
+
+    def clear(self) -> None:
+        self._chunks, self._size, self._needed = [], 0, 1
+
+
+__all__ = ["Connection", "ConnectionSettings", "ConnectionState"]
+
+_NO_LIMIT = 2**32
+_ACK = b"\x00\x3c\x00\x50"
+"""The class and method IDs of ``basic.ack``."""
+_HEADER, _RUNNING, _CLOSED = ConnectionState.HEADER, ConnectionState.RUNNING, ConnectionState.CLOSED
+
+
+class Connection:
+    """One client connection. All ``now`` arguments are monotonic seconds."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        settings: ConnectionSettings,
+        *,
+        peer: str,
+        loopback: bool,
+        tls: bool,
+        now: float,
+    ) -> None:
+        self.broker = broker
+        self.settings = settings
+        self.peer = peer
+        self.source = ""
+        """The client's address, or its /64 for IPv6; set by the driver."""
+        self.loopback = loopback
+        self.tls = tls
+        self.is_tunneled = False
+        """True if an attached console opened this connection through the cluster port; set by the driver."""
+        self.wake: Callable[[], None] = _noop
+        """Called outside ``receive`` when there is output, the connection has closed, or reading can resume."""
+        self.report_error: Callable[[Exception], None] = _reraise
+        """Called with any internal error that occurs while serving this client."""
+        self.state = ConnectionState.HEADER
+        self.reason = ""
+        """Why the connection ended, for the log."""
+        self.user = ""
+        self.token: Token | None = None
+        """Set by the broker for an OAuth 2 login. ``user`` is then only a name, and grants nothing."""
+        self.password_hash = ""
+        """The hash that the internal user had at the login; set by the broker."""
+        self.vhost = ""
+        self.mechanism = ""
+        self.certificate_user = ""
+        """The user named in the client's TLS certificate, or empty. Set by the driver."""
+        self.is_direct = False
+        """True for a connection without a socket that serves a request of the management API."""
+        self.client_properties: Table = {}
+        self.channels: dict[int, Channel] = {}
+        self.routes = RouteCache()
+        self.counts = Counts()
+        self.tune(settings.channel_max, settings.handshake_frame_max, 0)
+        self.on_sent: Callable[[Consumer, Sequence[Delivery]], None] | None = None
+        """An optional callback for every delivery sent to the client."""
+        self.checked_header = b""
+        """The last content header that passed validation."""
+        self.out: list[bytes] = []
+        self.is_stalled = False
+        """Whether input processing is waiting for a broker reply, for ``unblock`` or for the next time slice."""
+        self.is_blocked = False
+        """Whether the client published while the node was blocking publishes (see ``PublishFlowControl``)."""
+        self.is_throttled = False
+        """True if the socket is not read because the client has published to a congested queue."""
+        self.queue_alarm = ""
+        """The reason why a queue that the client has published to accepts no messages, or an empty string."""
+        self._has_sent_blocked = False
+        self.memory = 0
+        """Bytes of unfinished input held for this connection (see ``InputMemory``)."""
+        self._backlog_bytes = 0
+        self._read_buffer = ReadBuffer()
+        self._ignores_input = False
+        self._suppress_wake = False
+        self._is_receiving = False
+        self._released = False
+        self._pending_close: str | None = None
+        """The reason for a deferred close (see ``close_soon``), or None."""
+        self._input_started_at = 0.0
+        self._is_expensive = False
+        """True if the client's last interrupted input took all the time that one event loop iteration allows."""
+        self._drained_bytes = 0
+        """Bytes that the client was known to have received at ``_drained_at``."""
+        self.now = self._last_received_at = self._last_sent_at = self._drained_at = now
+        self._deadline = now + settings.handshake_timeout
+
+    def __repr__(self) -> str:
+        return f"Connection({self.peer!r}, user={self.user!r}, {self.state.value})"
+
+    @property
+    def principal(self) -> Token | str:
+        """The identity whose permissions apply."""
+        return self.token or self.user
+
+    @property
+    def login_restriction(self) -> str:
+        """Why applications may not log in with this connection's port or mechanism. Empty if they may."""
+        if self.is_tunneled:
+            return "the cluster port is reserved for the console"
+        if self.settings.requires_tls and not self.tls:
+            return "TLS is required"
+        return "" if self.mechanism in self.settings.mechanisms else f"mechanism {self.mechanism} is disabled"
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the broker has been notified that the connection is closed."""
+        return self._released
+
+    def tune(self, channel_max: int, frame_max: int, heartbeat: int) -> None:
+        """Apply the negotiated limits. 0 means no limit, or no heartbeats."""
+        self.channel_max = channel_max
+        self.frame_max = frame_max
+        self.heartbeat = heartbeat
+        self.payload_limit = frame_max or _NO_LIMIT
+        """The largest accepted payload. As in RabbitMQ, it exceeds the strict limit by the frame overhead."""
+        self.body_limit = min(self.payload_limit, self.settings.max_message_size)
+        """The largest message body that the frame scanner publishes directly, without reassembly."""
+
+    # The driver's interface.
+
+    @property
+    def is_closed(self) -> bool:
+        """True if the socket's owner should write the remaining output and close the socket."""
+        return self.state is _CLOSED
+
+    @property
+    def is_running(self) -> bool:
+        """True from ``connection.open-ok`` until the connection begins to close."""
+        return self.state is _RUNNING
+
+    @property
+    def is_paused(self) -> bool:
+        """True if the socket's owner should stop reading from the socket for now."""
+        is_throttled = self.is_throttled and self.state is ConnectionState.RUNNING
+        return self.is_stalled or is_throttled or self._backlog_bytes > self.settings.max_waiting
+
+    @property
+    def has_waiting_input(self) -> bool:
+        """True if a running connection has received input that it will process after a stall."""
+        return self.is_stalled and self.state is _RUNNING and bool(self._read_buffer)
+
+    def receive(self, data: bytes, now: float) -> None:
+        """Process bytes from the socket. Invalid client input never raises an exception."""
+        self.now = self._last_received_at = now
+        if self._ignores_input or self.state is _CLOSED:
+            return
+        self._suppress_wake = self._is_receiving = True
+        try:
+            self._read_buffer.add(data)
+            if self._read_buffer.has_enough and not self.is_stalled:
+                self._process()
+        finally:
+            self._is_receiving = False
+            self._suppress_wake = bool(self.out)
+
+    def take_output(self) -> list[bytes]:
+        """Remove and return the buffers to write to the socket."""
+        out = self.out
+        if out:
+            self.out = []
+            self._last_sent_at = self.now
+        self._suppress_wake = self._is_receiving
+        return out
+
+    def tick(self, now: float, *, is_reading: bool = True, buffered_bytes: int = 0) -> None:
+        """Handle heartbeats and timeouts. Call this at least twice per heartbeat interval.
+
+        Missed heartbeats are not counted while ``is_reading`` is false. ``buffered_bytes`` is the output that
+        the client has not read yet, or 0 while the socket is writable.
+        """
+        self.now = now
+        drained = self.counts.sent - buffered_bytes
+        if not buffered_bytes or drained > self._drained_bytes:
+            self._drained_bytes, self._drained_at = drained, now
+        elif now - self._drained_at >= self.settings.send_timeout:
+            # Heartbeats prove only that the client writes. Close it so that its unacked messages go to other
+            # consumers.
+            self.end(f"client has not read any data for {self.settings.send_timeout:g}s")
+        if not is_reading or self.is_paused:
+            self._last_received_at = now
+        if self.state is ConnectionState.RUNNING:
+            if self.heartbeat:
+                self._check_heartbeat(now)
+        elif not self.is_closed and now >= self._deadline:
+            self.end(self.reason or f"timeout in state {self.state.value}")
+
+    def _check_heartbeat(self, now: float) -> None:
+        if now - self._last_received_at >= 2 * self.heartbeat:
+            self.end(f"missed heartbeats from client, timeout: {self.heartbeat}s")
+        elif now - self._last_sent_at >= self.heartbeat / 2:
+            self._last_sent_at = now
+            self.write(HEARTBEAT)
+
+    def on_socket_closed(self) -> None:
+        self.end(self.reason or "client unexpectedly closed TCP connection")
+
+    def close(self, reason: str) -> None:
+        """Close the connection from the server side, for example at shutdown."""
+        self.fail(errors.connection_forced(reason))
+
+    def close_soon(self, reason: str) -> None:
+        """Stop serving the client now, and close when the event loop has time: thousands may be closed at once."""
+        if self._pending_close is not None:
+            return
+        self._pending_close = reason
+        self.suspend_deliveries()
+        self.broker.slice.run(partial(self.call_isolated, self.close, reason))
+
+    @property
+    def is_close_pending(self) -> bool:
+        return self._pending_close is not None
+
+    def close_if_pending(self) -> None:
+        """Close the connection now if ``close_soon`` has deferred its closing."""
+        if self._pending_close is not None:
+            self.close(self._pending_close)
+
+    def suspend_deliveries(self) -> None:
+        """Hold back deliveries until the connection is released, which returns them to their queues as unsent."""
+        for channel in self.channels.values():
+            for consumer in channel.consumers.values():
+                consumer.is_active, consumer.needs_delivery_check = False, True
+
+    def on_internal_error(self, error: Exception) -> None:
+        """Report an internal error and close this connection, so that other clients are not affected."""
+        self.report_error(error)
+        client_error = errors.internal_error("see the node's log")
+        try:
+            self.fail(client_error)
+        except Exception as secondary_error:
+            self.report_error(secondary_error)
+            self.end(client_error.text)
+
+    def call_isolated(self, done: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Run a callback for this client. An exception closes the connection instead of reaching the broker."""
+        try:
+            done(*args, **kwargs)
+        except Exception as error:
+            self.on_internal_error(error)
+
+    def block(self) -> None:
+        """Stop processing input until ``unblock``, because the client published while publishes are blocked."""
+        self.is_blocked = self.is_stalled = True
+        self.broker.flow.join(self)
+        self.notify_blocked()
+
+    def unblock(self) -> None:
+        """Resume input, starting with the blocked publish."""
+        self.is_blocked = self.is_stalled = False
+        self.broker.flow.leave(self)
+        self.notify_blocked()
+        self.resume_input()
+
+    def restrict(self, *, is_throttled: bool, reason: str) -> None:
+        """Apply or lift per-queue back-pressure. A ``reason`` is sent to the client as ``connection.blocked``."""
+        if (is_throttled, reason) != (self.is_throttled, self.queue_alarm):
+            self.is_throttled, self.queue_alarm = is_throttled, reason
+            self.notify_blocked()
+            self._notify()
+
+    @property
+    def alarm(self) -> str:
+        """Why this connection's publishes are blocked. Empty if they are not, or only for brief flow control."""
+        return (self.broker.flow.alarm if self.is_blocked else "") or self.queue_alarm
+
+    def notify_blocked(self) -> None:
+        """Send ``connection.blocked`` or ``connection.unblocked`` on a change, if the client supports them."""
+        alarm = self.alarm
+        if bool(alarm) == self._has_sent_blocked or self.state is not ConnectionState.RUNNING:
+            return
+        self._has_sent_blocked = bool(alarm)
+        if self.has_capability("connection.blocked"):
+            self.send(
+                m.ConnectionBlocked(errors.truncate_reply_text(alarm)) if alarm else m.ConnectionUnblocked()
+            )
+
+    def has_capability(self, capability: str) -> bool:
+        """Return whether the client advertises ``capability``."""
+        capabilities = self.client_properties.get("capabilities")
+        return isinstance(capabilities, dict) and capabilities.get(capability) is True
+
+    # Output.
+
+    def send(self, method: m.Method) -> None:
+        """Send a method on channel 0."""
+        self.write(method_frame(0, method))
+
+    def write(self, data: bytes) -> None:
+        self.out.append(data)
+        self.on_output()
+
+    def on_output(self) -> None:
+        """Wake the socket's owner after output was added, unless it is going to check for output anyway."""
+        if not self._suppress_wake:
+            self._suppress_wake = True
+            self.wake()
+
+    def _notify(self) -> None:
+        if not self._is_receiving:
+            self.wake()
+
+    # Input.
+
+    def _process(self) -> None:
+        time_slice = self.broker.slice
+        # A single frame can be expensive, and any number of sockets can be readable in one event loop iteration.
+        if time_slice.is_over and (time_slice.is_overrun or self._yields_to_consumers):
+            self._wait_for_slice()
+            return
+        self.close_if_pending()
+        time_slice.served.add(self)
+        self._input_started_at = time_slice.clock()
+        buf = self._read_buffer.take()
+        if self.state is _HEADER:
+            buf = self._protocol_header(buf)
+        if not buf:
+            return
+        try:
+            consumed, needed = scan(self, buf)
+        except AmqpError as exc:
+            self.fail(exc)
+            self._ignores_input = True
+            self._deadline = self.now + self.settings.silent_close_delay
+            return
+        if consumed < len(buf) and not self.is_closed:
+            self._read_buffer.put_back(buf[consumed:], needed)
+
+    @property
+    def _yields_to_consumers(self) -> bool:
+        """True if the input seems to have publishes but no ack.
+
+        A consumer gets at most one prefetch window per iteration, so it falls behind unless publishers yield.
+        """
+        return PUBLISH in self._read_buffer and _ACK not in self._read_buffer
+
+    def _protocol_header(self, buf: bytes) -> bytes:
+        """Validate the protocol header and return the bytes after it, or nothing if it is incomplete or invalid."""
+        size = len(c.PROTOCOL_HEADER)
+        if not c.PROTOCOL_HEADER.startswith(buf[:size]):
+            self.write(c.PROTOCOL_HEADER)
+            self.end(f"bad protocol header {buf[:size]!r}")
+            return b""
+        if len(buf) < size:
+            self._read_buffer.put_back(buf, size)
+            return b""
+        self.state = ConnectionState.STARTING
+        properties = dict(self.broker.server_properties())
+        self.send(m.ConnectionStart(0, 9, properties, self._mechanisms(), b"en_US"))
+        return buf[size:]
+
+    def _mechanisms(self) -> bytes:
+        offered = [name for name in self.settings.mechanisms if name != c.EXTERNAL or self.certificate_user]
+        if (self.is_tunneled or (self.loopback and not self.tls)) and "PLAIN" not in offered:
+            offered.append("PLAIN")  # For the console, whose user is exempt from the configured mechanisms.
+        return " ".join(offered).encode()
+
+    def handle_frame(self, kind: int, number: int, payload: bytes) -> None:
+        """Process one frame. A protocol error closes the channel or the connection."""
+        channel = self.channels.get(number)
+        try:
+            if number == 0:
+                handle_control_frame(self, kind, payload)
+            elif self.state is ConnectionState.RUNNING:
+                if kind not in (c.FRAME_METHOD, c.FRAME_HEADER, c.FRAME_BODY):
+                    raise (frame_not_expected if kind == c.FRAME_HEARTBEAT else unknown_frame)(kind, payload)
+                if channel is None:
+                    self._open_channel(number, kind, payload)
+                else:
+                    channel.handle_frame(kind, payload)
+            elif self.state is not ConnectionState.CLOSING:
+                raise frame_not_expected(kind, payload)
+        except AmqpError as exc:
+            self.handle_error(exc, channel)
+
+    def _open_channel(self, number: int, kind: int, payload: bytes) -> None:
+        if kind != c.FRAME_METHOD or not isinstance(m.decode_method(payload), m.ChannelOpen):
+            raise errors.channel_error("expected 'channel.open'")
+        if self.channel_max and len(self.channels) >= self.channel_max:
+            raise errors.not_allowed(
+                f"number of channels opened ({len(self.channels)}) has reached the negotiated "
+                f"channel_max ({self.channel_max})"
+            ).during(m.ChannelOpen.class_id, m.ChannelOpen.method_id)
+        if (error := self.broker.admit_channel(self)) is not None:
+            raise error.during(m.ChannelOpen.class_id, m.ChannelOpen.method_id)
+        channel = self.channels[number] = Channel(self, number)
+        self.broker.events.channel_opened(channel)
+        self.counts.channels += 1
+        self.write(method_frame(number, m.ChannelOpenOk()))
+
+    def is_channel_open(self, number: int) -> bool:
+        channel = self.channels.get(number)
+        return channel is not None and channel.state is ChannelState.OPEN
+
+    def remove_channel(self, channel: Channel) -> None:
+        """Remove a channel after its close handshake has completed."""
+        if self.channels.get(channel.number) is channel:
+            del self.channels[channel.number]
+            self.counts.sequenced += channel.sequenced
+
+    def account_backlog(self, delta_bytes: int) -> None:
+        """Adjust the size of the frames that are queued on channels that wait for the broker."""
+        was_paused = self.is_paused
+        self._backlog_bytes += delta_bytes
+        self.broker.memory.account(self, delta_bytes)
+        if was_paused and not self.is_paused:
+            self._notify()
+
+    def stall(self) -> Callable[[], bool]:
+        """Suspend input.
+
+        Return a function that ends the suspension and returns False if the connection is closing.
+
+        If it returns True, the caller must finish its work and then call ``resume_input``.
+        """
+        self.is_stalled = True
+
+        def resume() -> bool:
+            self.is_stalled = False
+            if self.state is ConnectionState.CLOSING:
+                self.resume_input()  # a close-ok may have been waiting
+            return self.state not in (ConnectionState.CLOSING, ConnectionState.CLOSED)
+
+        return resume
+
+    def defer_input(self) -> None:
+        """Defer the remaining input to a later event loop iteration, because the time slice is used up."""
+        self._is_expensive = self.broker.slice.clock() >= self._input_started_at + TIME_SLICE_S
+        self._wait_for_slice()
+
+    def _wait_for_slice(self) -> None:
+        self.is_stalled = True
+        # Expensive publishers must not delay other users, nor the same user's connections that do little.
+        owner = self.user or crc32(self.source.encode()) % MAX_LOGIN_LANES
+        lane = (owner, self.vhost, self._is_expensive, PUBLISH in self._read_buffer)
+        self.broker.slice.defer(self._resume_after_slice, lane)
+
+    def _resume_after_slice(self) -> None:
+        self.is_stalled = False
+        self.resume_input()
+
+    def resume_input(self) -> None:
+        """Process buffered input, unless a running ``receive`` call is about to do so."""
+        if not self._is_receiving:
+            if self._read_buffer and not self._ignores_input:
+                self.call_isolated(self._process)
+            self._notify()
+
+    # Errors and closing.
+
+    def handle_error(self, exc: AmqpError, channel: Channel | None) -> None:
+        """Close ``channel`` or the connection, depending on the scope of ``exc``."""
+        if exc.scope == "channel" and channel is not None:
+            channel.fail(exc)
+        else:
+            self.fail(exc)
+
+    def reject_login(self, exc: AmqpError) -> None:
+        """Reject a login.
+
+        Clients without ``authentication_failure_close`` only see the socket close after a delay.
+        """
+        if self.has_capability("authentication_failure_close"):
+            self.fail(exc)
+            return
+        self._begin_closing(exc, self.settings.silent_close_delay)
+        self._ignores_input = True
+
+    def fail(self, exc: AmqpError) -> None:
+        """Send ``connection.close`` and ignore all input except ``close-ok``."""
+        if self.is_closed or self.state is ConnectionState.CLOSING:
+            return
+        if self.state is ConnectionState.HEADER:
+            self.end(str(exc))
+            return
+        self._begin_closing(exc, self.settings.close_timeout)
+        self.send(m.ConnectionClose(exc.code, exc.reply_text(), exc.class_id, exc.method_id))
+        if self.is_blocked:
+            self.unblock()  # the client's close-ok is queued behind its blocked publishes
+
+    def _begin_closing(self, exc: AmqpError, timeout: float) -> None:
+        self._release()
+        self.state = ConnectionState.CLOSING
+        self.reason = str(exc)
+        self._deadline = self.now + timeout
+
+    def closed_by_client(self, method: m.ConnectionClose) -> None:
+        """Handle ``connection.close`` from the client, and reply once its resources are released."""
+        self.reason = self.reason or f"closed by client: {method.reply_code} {method.reply_text}"
+        self._release()
+        self.state = ConnectionState.CLOSING
+        self._deadline = self.now + self.settings.close_timeout
+
+        def on_released() -> None:
+            if not self.is_closed:
+                self.send(m.ConnectionCloseOk())
+                self.end(self.reason)
+
+        self.broker.after_cleanup(self, partial(self.call_isolated, on_released))
+
+    def end(self, reason: str) -> None:
+        """Close the connection immediately, without a handshake. Pending output can still be written."""
+        if self.is_closed:
+            return
+        self.reason = reason
+        self._release()
+        self.state = ConnectionState.CLOSED
+        self._read_buffer.clear()
+        self._notify()
+
+    def _release(self) -> None:
+        if self._released:
+            return
+        self._released = True
+        self.broker.flow.leave(self)
+        for channel in list(self.channels.values()):
+            channel.close()
+        self.counts.sequenced += sum(channel.sequenced for channel in self.channels.values())
+        self.channels.clear()
+        self.routes.clear()
+        self.broker.closed(self)
+
+
+def _reraise(error: Exception) -> None:
+    """Raise ``error``. This is ``Connection.report_error`` until the socket's owner replaces it."""
+    raise error
+
+
+def _noop() -> None:
+    """Do nothing. This is ``Connection.wake`` until the socket's owner replaces it."""

@@ -1,0 +1,144 @@
+"""A consumer, which encodes a queue's messages as ``basic.deliver`` frames on its connection."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.amqp.constants import FRAME_BODY, FRAME_HEADER, FRAME_METHOD, FRAME_OVERHEAD
+from brokers.embedded.engine.core.amqp.frames import END, FRAME, content_frames
+from brokers.embedded.engine.core.client import Outcome
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.amqp.channel import Channel
+    from brokers.embedded.engine.core.amqp.table import Table
+    from brokers.embedded.engine.core.client import Delivery, Queue
+
+_DELIVER = b"\x00\x3c\x00\x3c"
+_TAG = struct.Struct(">QB")
+_MAX_COPY_BYTES = 8192
+"""Bodies up to this size are copied into one output buffer together with their frames."""
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Consumer:
+    """A ``basic.consume`` subscription, or the holder of a channel's ``basic.get`` messages from one queue.
+
+    The broker sets ``queue`` and may store its own state in ``handle``. ``prefetch`` is the effective limit
+    on unacked messages: the lower of the consumer's own and the channel's shared limit, or 0 for none.
+    ``unsettled`` is the current number of unacked messages.
+    """
+
+    channel: Channel
+    tag: str
+    _: KW_ONLY
+    no_ack: bool = False
+    exclusive: bool = False
+    arguments: Table = field(default_factory=dict)
+    prefetch: int = 0
+    own_prefetch: int = field(init=False)
+    is_get_holder: bool = False
+    queue: Queue = field(init=False)
+    unsettled: int = 0
+    granted_credit: int | None = None
+    """How many more messages the queue may send, regardless of acks. None means that ``prefetch`` applies."""
+    delivered: int = 0
+    acked: int = 0
+    busy_since: float = 0.0
+    """Monotonic time of the last ack, nack or reject, or of the first delivery since nothing was unacked."""
+    last_settled: float | None = None
+    handle: object = None
+    uses_shared_prefetch: bool = field(init=False)
+    """True if the consumer counts toward the channel's global prefetch. ``basic.get`` and stream readers do not."""
+    has_started: bool = False
+    """True if ``basic.consume`` succeeded."""
+    is_active: bool = False
+    """Whether ``consume-ok`` was sent and the consumer has not been canceled."""
+    needs_delivery_check: bool = True
+    """True if each delivery is checked first, because the consumer is inactive or a global prefetch applies."""
+    buffered: list[Delivery] = field(default_factory=list)
+    """Deliveries that arrived before ``consume-ok`` was sent."""
+    _template: tuple[int, int, int, bytes, bytes, bytes] = (-1, -1, -1, b"", b"", b"")
+    """The route, header and body lengths of the last message, and the cached framing bytes for them."""
+
+    def __post_init__(self) -> None:
+        self.own_prefetch = self.prefetch
+        self.uses_shared_prefetch = not self.is_get_holder
+
+    def __repr__(self) -> str:
+        return f"Consumer({self.tag!r}, channel={self.channel.number})"
+
+    def deliver(self, batch: Sequence[Delivery]) -> None:
+        """Send messages to the client, in order. Called by the broker; see ``client.Delivery``."""
+        if self.needs_delivery_check:
+            self.channel.connection.call_isolated(self.channel.deliver_checked, self, batch)
+        else:
+            self.channel.connection.call_isolated(self.send, batch)
+
+    def send(self, batch: Sequence[Delivery]) -> None:
+        """Write ``batch`` as ``basic.deliver`` frames and record the messages as unacked.
+
+        In no-ack mode, messages are settled here and no earlier, so those still in flight when the consumer
+        disappears stay in the queue.
+        """
+        channel = self.channel
+        connection = channel.connection
+        first = channel.delivered + 1
+        count = len(batch)
+        self.delivered += count
+        if self.no_ack:
+            connection.counts.auto += count
+            self.queue.settle(self, [delivery[0] for delivery in batch], Outcome.ACK)
+        else:
+            if not self.unsettled:
+                self.busy_since = connection.now
+            self.unsettled += count
+            if self.uses_shared_prefetch:
+                channel.shared_prefetch.unsettled += count
+            unacked = channel.unacked
+            for tag, delivery in enumerate(batch, first):
+                unacked[tag] = (self, delivery[0])
+        channel.delivered += count
+        connection.counts.deliver += count
+        append, join, pack = connection.out.append, b"".join, _TAG.pack
+        copy_limit = min(_MAX_COPY_BYTES, connection.payload_limit - FRAME_OVERHEAD)
+        route_size, header_size, body_size, start, middle, last = self._template
+        tag = first
+        for _, redelivered, route, header, body in batch:
+            if len(route) != route_size:
+                route_size = len(route)
+                start = self._method_start(route_size)
+            if len(header) != header_size:
+                header_size = len(header)
+                middle = END + FRAME.pack(FRAME_HEADER, channel.number, header_size)
+            if len(body) != body_size:
+                body_size = len(body)
+                last = END + FRAME.pack(FRAME_BODY, channel.number, body_size)
+            if 0 < body_size <= copy_limit:
+                append(join((start, pack(tag, redelivered), route, middle, header, last, body, END)))
+            else:
+                method = start[FRAME.size :] + pack(tag, redelivered) + route
+                connection.out += content_frames(channel.number, method, header, body, connection.frame_max)
+            tag += 1
+        self._template = (route_size, header_size, body_size, start, middle, last)
+        connection.on_output()
+        if connection.on_sent is not None:
+            connection.on_sent(self, batch)
+
+    def _method_start(self, route_size: int) -> bytes:
+        """Return the frame header and the start of ``basic.deliver``, through the consumer tag."""
+        tag = self.tag.encode()
+        method = _DELIVER + bytes((len(tag),)) + tag
+        return FRAME.pack(FRAME_METHOD, self.channel.number, len(method) + _TAG.size + route_size) + method
+
+    def on_queue_closed(self) -> None:
+        self.channel.cancelled_by_broker(self)
+
+    def on_revoked(self) -> None:
+        self.channel.revoke_consumer(self)
+
+    def return_unsent(self, positions: Sequence[int]) -> None:
+        """Return deliveries that never reached the client to the queue."""
+        self.queue.settle(self, positions, Outcome.UNSENT)

@@ -1,0 +1,192 @@
+"""Node-wide limits on client input: event loop time, memory and publish flow control."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.amqp.errors import resource_error
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.amqp.connection import Connection
+
+TIME_SLICE_S = 0.01
+OVERRUN_S = 0.04
+"""Seconds past the end of a time slice after which no more client work starts in this event loop iteration."""
+MAX_CONNECTIONS_PER_SLICE = 128
+"""A time slice also ends after the input of this many connections.
+
+Most of them get a reply later in the iteration, which costs more than their input and is not part of the slice.
+"""
+
+
+class TimeSlice:
+    """The share of each event loop iteration that all client input may use. ``clock()`` returns seconds.
+
+    A few bytes of input can cause much work, such as routing to thousands of queues or matching thousands of
+    bindings. Work that does not fit in the slice is deferred to the next iteration.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.clock = clock
+        self._end: float | None = None
+        self._lanes: OrderedDict[Hashable, deque[Callable[[], None]]] = OrderedDict()
+        self.deferred_count = 0
+        self.served: set[Connection] = set()
+        """The connections whose input was processed in this time slice."""
+
+    @property
+    def end(self) -> float:
+        """The time at which client input must stop.
+
+        The time slice starts with an event loop iteration's first input.
+        """
+        if self._end is None:
+            self._end = self.clock() + TIME_SLICE_S
+        return self._end
+
+    @property
+    def is_over(self) -> bool:
+        return self.clock() >= self.end or len(self.served) >= MAX_CONNECTIONS_PER_SLICE
+
+    @property
+    def is_overrun(self) -> bool:
+        return self.clock() >= self.end + OVERRUN_S
+
+    def defer(self, callback: Callable[[], None], lane: Hashable = None) -> None:
+        """Call ``callback`` in a later event loop iteration.
+
+        Callbacks with the same ``lane`` key run in order. Lanes are served round-robin, so a long backlog in one
+        lane does not delay the others.
+        """
+        self._lanes.setdefault(lane, deque()).append(callback)
+        self.deferred_count += 1
+
+    def run(self, action: Callable[[], None]) -> None:
+        """Call ``action`` now, or in a later event loop iteration if this one is far over its time.
+
+        Use this for work that can arrive in bulk.
+        """
+        if self.is_overrun:
+            self.defer(action)
+        else:
+            action()
+
+    def run_deferred(self) -> bool:
+        """Start a new time slice and run deferred callbacks until it ends. Return whether any are still waiting."""
+        self._restart()
+        if not self._lanes:
+            return False
+        for _ in range(self.deferred_count):
+            lane, waiting = self._lanes.popitem(last=False)
+            callback = waiting.popleft()
+            if waiting:
+                self._lanes[lane] = waiting
+            self.deferred_count -= 1
+            callback()
+            if self.is_over:
+                break
+        self._restart()
+        return bool(self._lanes)
+
+    def _restart(self) -> None:
+        self._end = None
+        self.served.clear()
+
+
+class PublishFlowControl:
+    """Blocks publishing on all connections of a node.
+
+    As in RabbitMQ, while ``is_blocking`` is set, a connection runs until its next publish, and then all of
+    its input waits.
+    """
+
+    def __init__(self, can_route: Callable[[], bool] = lambda: True) -> None:
+        self.can_route = can_route
+        """True if the topology is current.
+
+        Checked for every read, because the topology lease can expire between two ticks.
+        """
+        self.is_blocking = False
+        self.alarm = ""
+        """The reason sent in ``connection.blocked``.
+
+        Empty for brief flow control, which is not reported to clients.
+        """
+        self._waiting: dict[Connection, None] = {}
+
+    def hold(self, alarm: str) -> None:
+        """Start blocking publishes."""
+        self.is_blocking = True
+        if alarm != self.alarm:
+            self.alarm = alarm
+            for connection in self._waiting:
+                connection.notify_blocked()
+
+    def release(self, max_connections: int) -> None:
+        """Stop blocking and resume up to ``max_connections`` connections. Call repeatedly until none is waiting."""
+        self.is_blocking = False
+        self.alarm = ""
+        for connection in list(islice(self._waiting, max_connections)):
+            connection.unblock()
+
+    def join(self, connection: Connection) -> None:
+        """Register a blocked connection."""
+        self._waiting[connection] = None
+
+    def leave(self, connection: Connection) -> None:
+        """Unregister a connection that was unblocked or closed."""
+        self._waiting.pop(connection, None)
+
+
+ITEM_OVERHEAD_BYTES = 500
+"""The estimated memory overhead of one buffered message or frame."""
+
+
+class InputMemory:
+    """Node-wide accounting of partial messages, open transactions and frames queued on busy channels.
+
+    Only the client can release this memory, so it has its own limit and must not be able to sustain a memory
+    alarm.
+    """
+
+    def __init__(self, limit: int = 1 << 30) -> None:
+        self.limit = limit
+        self.used = 0
+        self._since: dict[Connection, float] = {}
+        """The time since which each connection has continuously held memory."""
+
+    def account(self, connection: Connection, delta_bytes: int) -> None:
+        """Adjust the memory held for ``connection`` by ``delta_bytes``.
+
+        Raise ``AmqpError`` 506 if the limit is exceeded and this connection is the one to close.
+        """
+        self.used += delta_bytes
+        connection.memory += delta_bytes
+        if connection.memory:
+            self._since.setdefault(connection, connection.now)
+        else:
+            self._since.pop(connection, None)
+        if delta_bytes > 0:
+            self.enforce_limit(connection.now, connection)
+
+    def enforce_limit(self, now: float, current: Connection | None = None) -> None:
+        """While usage exceeds ``limit``, close the connection with the highest product of bytes and holding time.
+
+        That spares both a client that is just sending a large message and one with a small forgotten
+        transaction. If the connection to close is ``current``, raise ``AmqpError`` instead.
+        """
+        while self.used > self.limit:
+            victim = max(
+                self._since,
+                key=lambda candidate: (candidate.memory * (now - self._since[candidate]), candidate.memory),
+            )
+            error = resource_error(
+                f"unfinished messages and transactions take more than {self.limit} octets of this node's memory, "
+                f"{victim.memory} of them on this connection"
+            )
+            if victim is current:
+                raise error
+            victim.fail(error)

@@ -1,0 +1,209 @@
+"""The interface between queues and their clients, whichever protocol the clients speak.
+
+A protocol's front end, such as ``core.amqp``, implements ``ClientConnection``, ``ClientChannel`` and
+``ClientConsumer``. It publishes to a ``Target`` and settles deliveries with a ``Queue``. These are structural
+types, so both sides call each other's objects directly.
+
+Messages and errors have one representation for all protocols: AMQP's route, content header and ``AmqpError``. A
+front end converts them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.amqp.errors import AmqpError
+    from brokers.embedded.engine.core.amqp.routes import RouteCache
+    from brokers.embedded.engine.core.amqp.table import Table
+    from brokers.embedded.engine.core.metadata.oauth_scopes import Token
+
+
+class Outcome(IntEnum):
+    """The outcome of a delivery."""
+
+    ACK = 0
+    REQUEUE = 1
+    REJECT = 2
+    UNSENT = 3
+    """The message never reached the client and is requeued unchanged."""
+
+
+Delivery = tuple[int, bool, bytes, bytes, bytes]
+"""One message for a consumer: (queue position, redelivered, route, header, body).
+
+``route`` holds the encoded exchange and routing key, as in ``basic.publish`` and ``basic.deliver``.
+``header`` is the payload of the content header frame. ``body`` is the whole body, not yet split into frames.
+"""
+
+
+@dataclass(slots=True)
+class Counts:
+    """Cumulative counters for one connection. The driver updates the byte counts ``received`` and ``sent``."""
+
+    publish: int = 0
+    deliver: int = 0
+    ack: int = 0
+    received: int = 0
+    sent: int = 0
+    confirm: int = 0
+    returned: int = 0
+    """Unroutable mandatory messages. ``unroutable`` counts the others, which were dropped."""
+    unroutable: int = 0
+    auto: int = 0
+    """Deliveries to consumers in automatic acknowledgment mode."""
+    get: int = 0
+    """Messages fetched with ``basic.get``, of which ``get_auto`` used no-ack. ``get_empty`` counts empty replies.
+    """
+    get_auto: int = 0
+    get_empty: int = 0
+    channels: int = 0
+    """Channels opened."""
+    sequenced: int = 0
+    """Messages published in confirm mode on channels that have since closed."""
+
+
+class Publisher(Protocol):
+    """Receives publisher confirms (ack or nack) for inclusive ranges of tags."""
+
+    def on_acked(self, first: int, last: int) -> None: ...
+
+    def on_nacked(self, first: int, last: int) -> None: ...
+
+
+class ConfirmSink(Publisher, Protocol):
+    """Receives one queue's confirms: a channel, or an object that combines those of several queues."""
+
+    def missed(self, first: int, last: int) -> None:
+        """Report that the queue was deleted before these messages were committed."""
+
+
+class ClientConnection(Protocol):
+    """An authenticated client of one virtual host: the unit of permissions, back-pressure and statistics."""
+
+    peer: str
+    user: str
+    vhost: str
+    client_properties: Table
+    is_direct: bool
+    """True for a connection without a socket that serves a request of the management API."""
+    counts: Counts
+    routes: RouteCache
+    """The targets that the client has published to. The broker fills and clears this cache."""
+    checked_header: bytes
+    """The last content header that passed validation. The broker resets it together with ``routes``."""
+    queue_alarm: str
+    """The last ``reason`` that was passed to ``restrict``."""
+
+    @property
+    def principal(self) -> Token | str:
+        """The identity whose permissions apply."""
+
+    def restrict(self, *, is_throttled: bool, reason: str) -> None:
+        """Stop or resume reading the client's input. A nonempty ``reason`` is reported to the client."""
+
+    def close_if_pending(self) -> None:
+        """Close the connection now if its closing was deferred."""
+
+    def fail(self, exc: AmqpError) -> None:
+        """Close the connection with an error."""
+
+
+class ClientChannel(ConfirmSink, Protocol):
+    """A sequence of publishes and a set of consumers. A protocol without channels has one per connection."""
+
+    number: int
+
+    @property
+    def connection(self) -> ClientConnection: ...
+
+    @property
+    def shared_prefetch_limit(self) -> int:
+        """The maximum number of unacked messages of all consumers together, or 0 for no limit."""
+
+    def returned(self, route: bytes, header: bytes, body: bytes) -> None:
+        """Return an unroutable mandatory message to its publisher."""
+
+    def outstanding(self) -> Mapping[Any, Sequence[int]]:
+        """Return the queue positions of the unacked messages of each of the channel's consumers."""
+
+    def fail(self, exc: AmqpError) -> None:
+        """Close the channel with an error, and release its consumers."""
+
+
+class ClientConsumer(Protocol):
+    """A subscription to one queue, or the holder of the messages that a channel has fetched from it."""
+
+    tag: str
+    no_ack: bool
+    """True if the consumer settles each message when it is sent."""
+    exclusive: bool
+    is_get_holder: bool
+    arguments: Table
+    prefetch: int
+    """The limit on unacked messages, or 0 for none."""
+    granted_credit: int | None
+    """How many more messages the queue may send, regardless of acks. None means that ``prefetch`` applies."""
+    uses_shared_prefetch: bool
+    """True if the consumer counts toward its channel's limit. The broker resets it for a stream reader."""
+    unsettled: int
+    """The current number of unacked messages."""
+    queue: Queue
+    handle: object
+    """The consumer's number on this node. The broker sets it together with ``queue``."""
+
+    @property
+    def channel(self) -> ClientChannel: ...
+
+    def deliver(self, batch: Sequence[Delivery]) -> None:
+        """Send messages to the client, in order. Each of them must later be settled or released."""
+
+    def on_queue_closed(self) -> None:
+        """End the subscription, because the queue was deleted or has crashed."""
+
+    def on_revoked(self) -> None:
+        """End the subscription, because an exclusive consumer has taken over the queue."""
+
+
+class Queue(Protocol):
+    """A channel's view of a queue, which receives its consumers' acknowledgments."""
+
+    name: str
+
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
+        """Settle deliveries, after a client's acknowledgment or after sending them in no-ack mode.
+
+        This is on the hot path, so it must only enqueue the work.
+        """
+
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        """Call ``done(True)`` once all earlier settlements are committed, or the queue is deleted.
+
+        Call ``done(False)`` if the queue has crashed, so that their outcome is unknown.
+        """
+
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
+        """Apply a change of ``consumer.prefetch`` or ``consumer.granted_credit``.
+
+        Unless the consumer is gone, the broker calls the callback once all earlier deliveries, and all that
+        the new credit allows now, have arrived. It also calls it if the queue has no leader.
+        """
+
+
+class Target(Protocol):
+    """The current destinations of an (exchange, routing key) pair."""
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        """Publish one message. ``tag`` is the publish sequence number, or 0 outside confirm mode.
+
+        For a nonzero ``tag``, the broker later calls ``channel.on_acked`` or ``channel.on_nacked`` exactly
+        once. An unroutable ``mandatory`` message is first passed to ``channel.returned``.
+
+        Raises:
+            AmqpError: 406 if routing by the message's headers exceeds the work limit.
+        """

@@ -1,0 +1,363 @@
+"""Message search by content, for example ``4711 customer=c-42* routing_key="order created"``.
+
+All terms must match. A bare term is searched as whole words in the exchange, routing key, properties, headers
+and body, so 4711 does not match 47110. ``name=value`` matches a property, a header or a JSON body field at
+any depth. ``*`` is a wildcard. Matching ignores the case of ASCII letters. Bodies are decoded first (see
+``searchable_body``).
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties
+from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.messages.searchable_body import SearchGap, decode_body
+
+MAX_QUERY_CHARS: Final = 1000
+MAX_NAMED_TERMS: Final = 20
+"""Maximum number of ``name=value`` terms, because each one is checked against all fields of a message."""
+MAX_JSON_BYTES: Final = 256 << 10
+"""The largest body that is parsed as JSON. Named terms do not match fields in larger bodies."""
+
+_TERM = re.compile(r'\s*(?:([\w.-]+)\s*=\s*)?("(?:[^"\\]|\\.)*"|[^\s"]+)')
+_PLAIN = re.compile(r"[a-z0-9 _.:@-]+")
+"""Characters that have the same encoding in a header and in JSON."""
+_NUMBER = re.compile(r"[-+.\d]*(?:e[-+]?\d*)?")
+_LITERALS = ("true", "false", "null", "nan", "-inf")
+"""Values other than numbers that a header stores in binary instead of as text."""
+_INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})")
+_INTEGER_FORMATS = {"b": "bB", "s": "h", "u": "H", "i": "iI", "l": "qQ", "t": "q"}
+"""Maps the lowercase type tags of table integers (see ``amqp.table``) to ``struct`` format codes."""
+_NUMERIC_PROPERTIES = {"priority", "delivery_mode", "timestamp"}
+"""Properties whose name and value do not appear as text in an encoded message."""
+_WORD = re.compile("[a-z0-9]")
+_ENDS_INSIDE_WORD = re.compile(rb"(?<!\\)[a-z0-9]\Z(?<!\\u[0-9a-f]{4})")
+"""Matches text that ends in a letter or digit that is not part of a JSON escape such as a newline."""
+_PROPERTIES = [field.name for field in fields(BasicProperties) if field.name != "headers"]
+
+
+class SearchResult(NamedTuple):
+    """The result for one message. If it did not match and could not be searched completely, ``gap`` says why."""
+
+    is_match: bool
+    gap: SearchGap | None = None
+
+
+MATCH: Final = SearchResult(True)
+NO_MATCH: Final = SearchResult(False)
+
+
+@dataclass(frozen=True)
+class Term:
+    """One search term, in ASCII lowercase. A term without a ``name`` can match anywhere in a message."""
+
+    name: str
+    value: str
+
+    @cached_property
+    def hints(self) -> tuple[bytes, ...]:
+        """Byte strings for prefiltering: a matching message, lowercased, contains at least one.
+
+        Empty if unknown.
+        """
+        parts = self.value.split("*")
+        if self.name.replace("-", "_") in _NUMERIC_PROPERTIES:
+            return ()
+        if not self.name:
+            longest_part = max(parts, key=len)
+            return tuple(dict.fromkeys((_to_bytes(longest_part), _to_bytes(_json_escape(longest_part)))))
+        text = max((run for part in parts for run in _PLAIN.findall(part)), key=len, default="").encode()
+        if not text or not all(map(_may_match_binary_value, parts)):
+            return (text,) if text else ()
+        # A binary value has no text, but the header's name is always present, between its length and its
+        # value.
+        names = {
+            self.name[start:].encode() for start in (0, *(dot.end() for dot in re.finditer(r"\.", self.name)))
+        }
+        values = _packed_integer_hints(int(self.value)) if _INTEGER.fullmatch(self.value) else (b"",)
+        return (
+            text,
+            *(bytes((len(name) & 255,)).lower() + name + value for name in sorted(names) for value in values),
+        )
+
+    @cached_property
+    def _parts(self) -> list[bytes]:
+        return _to_bytes(self.value).split(b"*")
+
+    @cached_property
+    def _escaped_parts(self) -> list[bytes]:
+        return _to_bytes(_json_escape(self.value)).split(b"*")
+
+    def is_in(self, text: bytes, *, whole_words: bool = False) -> bool:
+        """Return whether the term occurs in the lowercase ``text``, optionally only as whole words."""
+        at_word_start, at_word_end = (
+            whole_words and _WORD.match(self.value[offset:]) is not None for offset in (0, -1)
+        )
+        return _contains_in_order(
+            self._parts, text, at_word_start=at_word_start, at_word_end=at_word_end
+        ) or (
+            self._escaped_parts != self._parts
+            and _contains_in_order(
+                self._escaped_parts, text, at_word_start=at_word_start, at_word_end=at_word_end
+            )
+        )
+
+    def matches_value(self, value: object) -> bool:
+        """Return whether a field's value matches the term."""
+        if isinstance(value, list):
+            return any(map(self.matches_value, value))
+        if isinstance(value, dict):
+            return bool(self.value) and not self.value.strip("*")
+        text = as_text(value).encode("utf-8", "surrogatepass").lower()
+        first, *others = self._parts
+        if not others:
+            return text == first
+        *inner, last = others
+        rest = len(text) - len(last)
+        return (
+            len(first) <= rest
+            and text.startswith(first)
+            and text.endswith(last)
+            and _contains_in_order(inner, text[len(first) : rest])
+        )
+
+    def matches_field(self, value: object) -> bool:
+        """Return whether ``value`` contains a matching field at any depth."""
+        return any(map(self.matches_value, _find_fields(value, self.name)))
+
+
+@dataclass(frozen=True)
+class MessageSearch:
+    """A parsed search query. A query without terms matches every message."""
+
+    terms: tuple[Term, ...] = ()
+
+    @classmethod
+    def parse(cls, text: str) -> MessageSearch:
+        """Parse a query entered by a user. Raise ``ValueError`` if it is malformed or too long."""
+        if len(text) > MAX_QUERY_CHARS:
+            raise ValueError(f"a search query may have at most {MAX_QUERY_CHARS} characters, not {len(text)}")
+        text = text.encode("utf-8", "replace").lower().decode().rstrip()
+        terms, offset = [], 0
+        while offset < len(text):
+            match = _TERM.match(text, offset)
+            if match is None:
+                raise ValueError(f"a quotation mark is missing after {text[offset:].strip():.60}")
+            name, value = match.groups()
+            if value.startswith('"'):
+                value = re.sub(r"\\(.)", r"\1", value[1:-1])
+            if value.strip("*") or name:
+                terms.append(Term(name or "", value))
+            offset = match.end()
+        if (named_count := sum(bool(term.name) for term in terms)) > MAX_NAMED_TERMS:
+            raise ValueError(f"a search query may have at most {MAX_NAMED_TERMS} fields, not {named_count}")
+        return cls(tuple(terms))
+
+    def __bool__(self) -> bool:
+        return bool(self.terms)
+
+    @cached_property
+    def hints(self) -> tuple[bytes, ...]:
+        """The prefilter byte strings of the most selective search term, used to skip whole sections of a log."""
+        candidates = [term.hints for term in self.terms if term.hints]
+        return max(candidates, key=lambda hints: (-len(hints), len(hints[0])), default=())
+
+    def matches(self, route: bytes, header: bytes, body: bytes) -> bool:
+        """Return whether a message matches. Use ``examine`` for results that are shown to a user."""
+        return self.examine(route, header, body).is_match
+
+    def examine(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
+        """Search one message. This can decompress megabytes: do not call it on an event loop for such bodies."""
+        if not self.terms:
+            return MATCH
+        decoded = decode_body(header, body)
+        result = self._examine_decoded(route, header, decoded.data)
+        return result if result.is_match or decoded.gap is None else SearchResult(False, decoded.gap)
+
+    def _examine_decoded(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
+        text = b"\0".join((route, header, body)).lower()
+        if any(term.hints and not any(hint in text for hint in term.hints) for term in self.terms):
+            return NO_MATCH
+        named = [term for term in self.terms if term.name]
+        bare = [term for term in self.terms if not term.name]
+        if not all(term.is_in(text) for term in bare) or not _match_whole_words(bare, route, header, body):
+            return NO_MATCH
+        if not named:
+            return MATCH
+        properties = decode_properties(header)
+        message_fields = dict(zip(("exchange", "routing_key"), split_route(route), strict=True))
+        message_fields |= {
+            name: value for name in _PROPERTIES if (value := getattr(properties, name)) is not None
+        }
+        dashed = {name.replace("_", "-"): value for name, value in message_fields.items()}
+        unmatched = [
+            term for term in named if not term.matches_field([message_fields, dashed, properties.headers])
+        ]
+        return _examine_json(unmatched, body) if unmatched else MATCH
+
+
+def _may_match_binary_value(part: str) -> bool:
+    """Return whether ``part`` could be part of a number, a boolean or null."""
+    return bool(_NUMBER.fullmatch(part)) or any(part in word for word in _LITERALS)
+
+
+def _packed_integer_hints(number: int) -> tuple[bytes, ...]:
+    """Return the lowercase byte strings that can follow the name of a header that holds ``number``."""
+    hints = {b"a", b"d"}
+    for letter, codes in _INTEGER_FORMATS.items():
+        for code in codes:
+            with suppress(struct.error):
+                hints.add(letter.encode() + struct.pack(f">{code}", number).lower())
+    return tuple(sorted(hints))
+
+
+def _contains_in_order(
+    parts: list[bytes], text: bytes, *, at_word_start: bool = False, at_word_end: bool = False
+) -> bool:
+    """Return whether ``text`` contains all ``parts`` in order, optionally at word boundaries.
+
+    Unlike a regular expression, this takes one pass and never backtracks.
+    """
+    offset, last = 0, len(parts) - 1
+    for number, part in enumerate(parts):
+        offset = text.find(part, offset)
+        while offset >= 0 and (
+            (at_word_start and number == 0 and _ENDS_INSIDE_WORD.search(text, max(0, offset - 6), offset))
+            or (
+                at_word_end and number == last and text[offset + len(part) : offset + len(part) + 1].isalnum()
+            )
+        ):
+            offset = text.find(part, offset + 1)
+        if offset < 0:
+            return False
+        offset += len(part)
+    return True
+
+
+def _match_whole_words(terms: list[Term], route: bytes, header: bytes, body: bytes) -> bool:
+    """Return whether all ``terms`` occur in the message as whole words.
+
+    Binary header bytes can look like letters, so the header must be decoded. That is slow, and is done only
+    for terms that are not found elsewhere.
+    """
+    if not terms:
+        return True
+    names = [_to_bytes(name) for name in split_route(route)]
+    text = b"\0".join((*names, body)).lower()
+    unmatched = [term for term in terms if not term.is_in(text, whole_words=True)]
+    if not unmatched:
+        return True
+    raw = header.lower()
+    if any("*" not in term.value and not term.is_in(raw) for term in unmatched):
+        return False
+    properties = decode_properties(header)
+    header_texts = _iter_strings([properties.headers, *(getattr(properties, name) for name in _PROPERTIES)])
+    text = b"\0".join((*names, *header_texts, body)).lower()
+    return all(term.is_in(text, whole_words=True) for term in unmatched)
+
+
+def _iter_strings(value: object) -> Iterator[bytes]:
+    """Yield all keys and string values in ``value``."""
+    stack = [value]
+    while stack:
+        value = stack.pop()
+        if isinstance(value, dict):
+            stack += [*value, *value.values()]
+        elif isinstance(value, list):
+            stack += value
+        elif isinstance(value, str):
+            yield _to_bytes(value)
+        elif isinstance(value, bytes | bytearray):
+            yield bytes(value)
+
+
+def _examine_json(terms: list[Term], body: bytes) -> SearchResult:
+    if body.removeprefix(codecs.BOM_UTF8).lstrip()[:1] not in (b"{", b"["):
+        return NO_MATCH
+    if len(body) > MAX_JSON_BYTES:
+        return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
+    try:
+        content = json.loads(body, parse_int=str, parse_float=_spellings, object_pairs_hook=_merge_duplicates)
+        return SearchResult(all(term.matches_field(content) for term in terms))
+    except RecursionError:
+        return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
+    except ValueError:
+        return NO_MATCH
+
+
+def _spellings(number: str) -> list[str]:
+    """Return a number as written and in its shortest form, so that both 19.90 and 19.9 find 19.90."""
+    return [number, repr(float(number))]
+
+
+def _merge_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Keep every value of a duplicate key. A term matches a list if it matches any item."""
+    members = dict(pairs)
+    if len(members) == len(pairs):
+        return members
+    merged: dict[str, list[object]] = {}
+    for key, value in pairs:
+        merged.setdefault(key, []).append(value)
+    return dict(merged)
+
+
+def _find_fields(value: object, name: str) -> Iterator[object]:
+    """Yield the value of every field called ``name`` at any depth, treating dots as path separators.
+
+    Bodies are untrusted and may be deeply nested, so this is iterative and visits each value once.
+    """
+    stack: list[tuple[object, frozenset[str]]] = [(value, frozenset((name,)))]
+    while stack:
+        value, names = stack.pop()
+        if isinstance(value, list):
+            stack += [(inner, names) for inner in value if inner and isinstance(inner, list | dict)]
+        elif isinstance(value, dict):
+            for key, inner in value.items():
+                lower_key = _lower(key)
+                if lower_key in names:
+                    yield inner
+                if inner and isinstance(inner, list | dict):
+                    subpaths = {
+                        path[len(lower_key) + 1 :] for path in names if path.startswith(f"{lower_key}.")
+                    }
+                    stack.append((inner, frozenset((name, *subpaths))))
+
+
+def _lower(text: str) -> str:
+    """Lowercase only the ASCII letters."""
+    return (
+        text.lower()
+        if text.isascii()
+        else text.encode("utf-8", "surrogatepass").lower().decode("utf-8", "surrogatepass")
+    )
+
+
+def _to_bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
+def _json_escape(text: str) -> str:
+    """Escape non-ASCII characters as many JSON encoders do."""
+    return text if text.isascii() else json.dumps(text)[1:-1]
+
+
+def as_text(value: object) -> str:
+    """Return a field value as text for searches and filters. Booleans and None use their JSON spelling."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if value is None:
+        return "null"
+    if isinstance(value, int):
+        return int.__repr__(value)  # the repr of a Timestamp is not a plain number
+    if isinstance(value, bytes | bytearray):
+        return bytes(value).decode("utf-8", "replace")
+    return str(value)

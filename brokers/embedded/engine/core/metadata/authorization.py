@@ -1,0 +1,161 @@
+"""Authorization: RabbitMQ's permissions on queue and exchange names.
+
+A user has three regular expressions per virtual host: *configure* (declare, delete), *write* (publish,
+binding destination) and *read* (consume, get, purge, binding source). The checks follow the table at
+https://www.rabbitmq.com/docs/access-control#authorisation. A client that authenticated with an OAuth 2 token
+is checked against the token's scopes instead (see ``oauth_scopes``).
+"""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.metadata.oauth_scopes import Access, Token, has_topic_wildcard
+from brokers.embedded.engine.core.metadata.topology import (
+    CONSOLE_VHOST,
+    DEFAULT_EXCHANGE,
+    RESERVED_PREFIX,
+    Permission,
+    ResourceKind,
+    TopicPermission,
+)
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.patterns import matches
+
+CONSOLE_USER = "amq.console"
+"""The user that the console uses to connect to its own cluster. It has all permissions and cannot be deleted."""
+DEFAULT_EXCHANGE_NAME = "amq.default"
+"""The name of the default exchange in permissions and in access errors."""
+
+Permissions = Mapping[str, Mapping[str, Permission]]
+"""Permissions by user and vhost."""
+Principal = str | Token
+"""The name of an internal user, or an access token."""
+
+_MATCH_ALL = frozenset({".*", "^.*", ".*$", "^.*$", "^"})
+
+
+class Authorizer(ABC):
+    """The permissions of one user in one virtual host. Checks raise ``AmqpError`` 403 if access is denied."""
+
+    def __init__(self, user: str, vhost: str) -> None:
+        self._user = user
+        self._vhost = vhost
+
+    @abstractmethod
+    def _allows(self, access: Access, name: str) -> bool: ...
+
+    @abstractmethod
+    def _allows_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
+    ) -> bool: ...
+
+    def check_configure(self, kind: ResourceKind, name: str) -> None:
+        self._check("configure", kind, name)
+
+    def check_write(self, kind: ResourceKind, name: str) -> None:
+        self._check("write", kind, name)
+
+    def read(self, kind: ResourceKind, name: str) -> None:
+        self._check("read", kind, name)
+
+    def check_any(self, kind: ResourceKind, name: str) -> None:
+        """Require at least one of the three permissions, as a passive declaration does."""
+        resource_name = _permission_name(kind, name)
+        if not self._allows("read", resource_name) and not self._allows("write", resource_name):
+            self.check_configure(kind, name)
+
+    def check_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None = None
+    ) -> None:
+        """Check publishing (``write``) or binding (``read``) with a routing key at a topic exchange.
+
+        ``key`` None stands for every key. Raises ``AmqpError`` 406 when ``budget`` is used up.
+        """
+        if not self._allows_topic(access, exchange, key, budget):
+            topic = "all topics" if key is None else f"topic '{key}'"
+            raise errors.access_refused(
+                f"access to {topic} in exchange '{exchange}' in vhost '{self._vhost}' "
+                f"refused for user '{self._user}'"
+            )
+
+    def _check(self, access: Access, kind: ResourceKind, name: str) -> None:
+        resource_name = _permission_name(kind, name)
+        if not self._allows(access, resource_name):
+            description = errors.resource(kind, resource_name, self._vhost)
+            raise errors.access_refused(f"access to {description} refused for user '{self._user}'")
+
+
+class UserAuthorizer(Authorizer):
+    """Checks an internal user. Without a topic permission for an exchange, every routing key is allowed."""
+
+    def __init__(
+        self, user: str, vhost: str, permission: Permission | None, topics: Mapping[str, TopicPermission]
+    ) -> None:
+        super().__init__(user, vhost)
+        self._permission = permission
+        self._topics = topics
+
+    def _allows(self, access: Access, name: str) -> bool:
+        return self._permission is not None and matches(getattr(self._permission, access), name)
+
+    def _allows_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
+    ) -> bool:
+        granted = self._topics.get(exchange)
+        if granted is None:
+            return True
+        pattern = granted.write if access == "write" else granted.read
+        if key is None:
+            return pattern in _MATCH_ALL
+        for name, value in (("{username}", self._user), ("{vhost}", self._vhost)):
+            if access == "read" and name in pattern and has_topic_wildcard(value):
+                return False
+            pattern = pattern.replace(name, re.escape(value))
+        return matches(pattern, key, budget)
+
+
+class TokenAuthorizer(Authorizer):
+    """Checks the scopes of an access token, and nothing else."""
+
+    def __init__(self, token: Token, vhost: str) -> None:
+        super().__init__(token.user, vhost)
+        self._token = token
+
+    def _allows(self, access: Access, name: str) -> bool:
+        return self._token.allows(access, self._vhost, name)
+
+    def _allows_topic(
+        self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
+    ) -> bool:
+        return self._token.allows_topic(access, self._vhost, exchange, key, budget)
+
+
+def _permission_name(kind: ResourceKind, name: str) -> str:
+    return DEFAULT_EXCHANGE_NAME if kind is ResourceKind.EXCHANGE and name == DEFAULT_EXCHANGE else name
+
+
+def can_open_vhost(permissions: Permissions, user: str, vhost: str) -> bool:
+    """Return whether ``user`` may connect to ``vhost``. Any permission entry suffices, even an empty one."""
+    return vhost in permissions.get(user, {})
+
+
+def check_not_console_vhost(user: str, vhost: str) -> None:
+    """Raise ``AmqpError`` 530 if any user but the console opens the console's virtual host."""
+    if vhost == CONSOLE_VHOST and user != CONSOLE_USER:
+        raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{user}'")
+
+
+def check_not_reserved(kind: ResourceKind, name: str) -> None:
+    """Raise ``AmqpError`` 403 if ``name`` starts with the reserved prefix ``amq.``."""
+    if name.startswith(RESERVED_PREFIX):
+        raise errors.access_refused(f"{kind} name '{name}' contains reserved prefix 'amq.*'")
+
+
+def check_not_default_exchange(name: str) -> None:
+    """Raise ``AmqpError`` 403 for the default exchange, which cannot be declared, deleted or bound."""
+    if name == DEFAULT_EXCHANGE:
+        raise errors.access_refused("operation not permitted on the default exchange")

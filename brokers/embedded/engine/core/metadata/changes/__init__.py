@@ -1,0 +1,57 @@
+"""The functions that apply metadata commands, keyed by ``op``.
+
+Each function validates everything before it modifies the state, so a rejected command has no effect. It
+raises ``AmqpError`` to reject the command, and otherwise returns a JSON result and a list of events.
+
+These functions must be deterministic across releases and Python versions, so they check only existence and
+ownership. The proposing node validates exchange types, regular expressions and password hashes. If replicas
+on different versions disagreed about those here, their states would diverge permanently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from brokers.embedded.engine.core.metadata.changes import access, cluster, topology
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import Event
+from brokers.embedded.engine.core.metadata.state import MetadataState
+
+Change = Callable[[MetadataState, Command], tuple[object, list[Event]]]
+
+CHANGES: Mapping[str, Change] = {
+    "bootstrap": cluster.bootstrap,
+    "raise_format": cluster.raise_format,
+    "add_node": cluster.add_node,
+    "remove_node": cluster.remove_node,
+    "give_up_nodes": cluster.give_up_nodes,
+    "node_started": cluster.node_started,
+    "node_gone": cluster.node_gone,
+    "node_lost": cluster.node_lost,
+    "set_drain": cluster.set_drain,
+    "set_automatic_balance": cluster.set_automatic_balance,
+    "set_global_parameter": cluster.set_global_parameter,
+    "delete_global_parameter": cluster.delete_global_parameter,
+    "set_vhost": access.set_vhost,
+    "set_tracing": access.set_tracing,
+    "set_deletion_protection": access.set_deletion_protection,
+    "delete_vhost": access.delete_vhost,
+    "set_user": access.set_user,
+    "set_user_limits": access.set_user_limits,
+    "delete_user": access.delete_user,
+    "set_permissions": access.set_permissions,
+    "clear_permissions": access.clear_permissions,
+    "set_topic_permissions": access.set_topic_permissions,
+    "clear_topic_permissions": access.clear_topic_permissions,
+    "set_policy": access.set_policy,
+    "delete_policy": access.delete_policy,
+    "set_vhost_limits": access.set_vhost_limits,
+    "declare_exchange": topology.declare_exchange,
+    "delete_exchange": topology.delete_exchange,
+    "bind": topology.bind,
+    "unbind": topology.unbind,
+    "declare_queue": topology.declare_queue,
+    "delete_queue": topology.delete_queue,
+    "delete_queues_of_connection": topology.delete_queues_of_connection,
+    "set_replicas": topology.set_replicas,
+}

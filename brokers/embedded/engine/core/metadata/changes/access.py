@@ -1,0 +1,251 @@
+"""Metadata commands for virtual hosts, users, permissions, policies and limits."""
+
+from __future__ import annotations
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata.changes.fields import (
+    get_bool,
+    get_int,
+    get_mapping,
+    get_optional_str,
+    get_str,
+    get_strs,
+)
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import (
+    DefinitionsChanged,
+    Event,
+    PoliciesChanged,
+    Reason,
+    TracingChanged,
+    UserChanged,
+    UserDeleted,
+    VHostCreated,
+    VHostDeleted,
+)
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission, User
+from brokers.embedded.engine.core.metadata.vhost import VHost
+
+
+def set_vhost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Create a vhost with its predeclared exchanges, or change its description, tags and default queue type."""
+    name, description, tags = (
+        get_str(command, "vhost"),
+        get_str(command, "description"),
+        get_strs(command, "tags"),
+    )
+    if not 0 < len(name.encode("utf-8", "surrogateescape")) <= 255:
+        raise errors.precondition_failed("the name of a vhost must have 1 to 255 octets")
+    queue_type = get_optional_str(command, "default_queue_type")
+    vhost = state.vhosts.get(name)
+    if vhost is None:
+        events = create_vhost(state, name, description, tags)
+        state.vhosts[name].default_queue_type = queue_type or ""
+        return {"created": True}, events
+    values = description, tags, vhost.default_queue_type if queue_type is None else queue_type
+    if (vhost.description, vhost.tags, vhost.default_queue_type) == values:
+        return {"created": False}, []
+    vhost.description, vhost.tags, vhost.default_queue_type = values
+    return {"created": False}, [DefinitionsChanged()]
+
+
+def create_vhost(
+    state: MetadataState, name: str, description: str = "", tags: tuple[str, ...] = ()
+) -> list[Event]:
+    vhost = VHost(name, description, tags)
+    vhost.declare_predeclared()
+    state.vhosts[name] = vhost
+    return [VHostCreated(name, tuple(vhost.exchanges.values()))]
+
+
+def set_tracing(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    vhost, enabled = state.vhost(get_str(command, "vhost")), get_bool(command, "on")
+    if vhost.tracing == enabled:
+        return None, []
+    vhost.tracing = enabled
+    return None, [TracingChanged(vhost.name)]
+
+
+def set_deletion_protection(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    vhost, enabled = state.vhost(get_str(command, "vhost")), get_bool(command, "on")
+    if vhost.is_protected == enabled:
+        return None, []
+    vhost.is_protected = enabled
+    return None, [DefinitionsChanged()]
+
+
+def delete_vhost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete a vhost with everything in it, and all permissions there. Rejected (406) if it is protected."""
+    name = get_str(command, "vhost")
+    vhost = state.vhost(name)
+    if vhost.is_protected:
+        raise errors.precondition_failed(
+            f"vhost '{name}' is protected from deletion; disable its deletion protection first"
+        )
+    events = state.remove_queues((*vhost.queues.values(), *vhost.delay_queues.values()), Reason.VHOST_DELETED)
+    del state.vhosts[name]
+    users = [user for user in list(state.permissions) if _clear_permission(state, user, name)]
+    for user in list(state.topic_permissions):
+        _clear_topic_permissions(state, user, name)
+    return None, [*events, VHostDeleted(name, (*vhost.bindings, *vhost.exchanges.values()), users)]
+
+
+def set_user(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Create a user, or update the given fields of an existing user."""
+    name = get_str(command, "user")
+    password_hash = get_optional_str(command, "password_hash")
+    tags = None if command.get("tags") is None else get_strs(command, "tags")
+    limits = {} if command.get("limits") is None else get_mapping(command, "limits")
+    if not name:
+        raise errors.precondition_failed("the name of a user must not be empty")
+    before = state.users.get(name) or User(name, "")
+    after = User(
+        name,
+        before.password_hash if password_hash is None else password_hash,
+        before.tags if tags is None else tags,
+    )
+    events = _merge_user_limits(state, name, limits)
+    if state.users.get(name) == after:
+        return {"created": False}, events
+    created = name not in state.users
+    state.users[name] = after
+    return {"created": created}, [UserChanged(name)]
+
+
+def set_user_limits(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Change the named limits of a user; 404 for an unknown user. Open connections and channels stay."""
+    user, limits = get_str(command, "user"), get_mapping(command, "limits")
+    _require_user(state, user)
+    return None, _merge_user_limits(state, user, limits)
+
+
+def _merge_user_limits(state: MetadataState, user: str, changes: dict[str, object]) -> list[Event]:
+    before = state.user_limits.get(user, {})
+    merged = {**before, **changes}
+    after = {name: value for name, value in merged.items() if isinstance(value, int) and value >= 0}
+    if after == before:
+        return []
+    if after:
+        state.user_limits[user] = after
+    else:
+        del state.user_limits[user]
+    return [DefinitionsChanged()]
+
+
+def delete_user(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    name = get_str(command, "user")
+    _require_user(state, name)
+    state.permissions.pop(name, None)
+    state.topic_permissions.pop(name, None)
+    state.user_limits.pop(name, None)
+    del state.users[name]
+    return None, [UserDeleted(name)]
+
+
+def set_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Set a user's permissions in a virtual host. Rejected for an unknown user (404) or vhost (530)."""
+    user, vhost = get_str(command, "user"), get_str(command, "vhost")
+    permission = Permission(
+        get_str(command, "configure"), get_str(command, "write"), get_str(command, "read")
+    )
+    _require_user(state, user)
+    state.vhost(vhost)
+    if state.permissions.get(user, {}).get(vhost) == permission:
+        return None, []
+    state.permissions.setdefault(user, {})[vhost] = permission
+    return None, [UserChanged(user)]
+
+
+def clear_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    user, vhost = get_str(command, "user"), get_str(command, "vhost")
+    _require_user(state, user)
+    return None, _clear_permission(state, user, vhost)
+
+
+def _clear_permission(state: MetadataState, user: str, vhost: str) -> list[Event]:
+    granted = state.permissions.get(user, {})
+    if granted.pop(vhost, None) is None:
+        return []
+    if not granted:
+        del state.permissions[user]
+    return [UserChanged(user)]
+
+
+def set_topic_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Set a user's topic permissions on an exchange. Rejected for an unknown user (404) or vhost (530)."""
+    user, vhost, exchange = get_str(command, "user"), get_str(command, "vhost"), get_str(command, "exchange")
+    permission = TopicPermission(get_str(command, "write"), get_str(command, "read"))
+    _require_user(state, user)
+    state.vhost(vhost)
+    granted = state.topic_permissions.setdefault(user, {}).setdefault(vhost, {})
+    if granted.get(exchange) == permission:
+        return None, []
+    granted[exchange] = permission
+    return None, [UserChanged(user)]
+
+
+def clear_topic_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Clear a user's topic permissions on one exchange, or on all exchanges of a virtual host."""
+    user, vhost = get_str(command, "user"), get_str(command, "vhost")
+    _require_user(state, user)
+    return None, _clear_topic_permissions(state, user, vhost, get_optional_str(command, "exchange"))
+
+
+def _clear_topic_permissions(
+    state: MetadataState, user: str, vhost: str, exchange: str | None = None
+) -> list[Event]:
+    user_permissions = state.topic_permissions.get(user, {})
+    granted = user_permissions.get(vhost, {})
+    cleared = [name for name in granted if exchange in (None, name)]
+    for name in cleared:
+        del granted[name]
+    if vhost in user_permissions and not granted:
+        del user_permissions[vhost]
+    if user in state.topic_permissions and not user_permissions:
+        del state.topic_permissions[user]
+    return [UserChanged(user)] if cleared else []
+
+
+def _require_user(state: MetadataState, user: str) -> None:
+    if user not in state.users:
+        raise errors.not_found(f"no user '{user}'")
+
+
+def set_policy(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Create or replace a policy. Rejected (530) if the virtual host does not exist."""
+    vhost = state.vhost(get_str(command, "vhost"))
+    policy = Policy(
+        get_str(command, "name"),
+        get_str(command, "pattern"),
+        get_str(command, "apply_to"),
+        get_int(command, "priority"),
+        arguments_from_json(command.get("definition")),
+    )
+    policies = vhost.operator_policies if get_bool(command, "operator") else vhost.policies
+    if policies.get(policy.name) == policy:
+        return None, []
+    policies[policy.name] = policy
+    return None, [PoliciesChanged(vhost.name)]
+
+
+def delete_policy(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete a policy. Rejected (404) if it does not exist."""
+    vhost, name = state.vhost(get_str(command, "vhost")), get_str(command, "name")
+    policies = vhost.operator_policies if get_bool(command, "operator") else vhost.policies
+    if policies.pop(name, None) is None:
+        raise errors.not_found(f"no policy '{name}' in vhost '{vhost.name}'")
+    return None, [PoliciesChanged(vhost.name)]
+
+
+def set_vhost_limits(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Replace all limits of a virtual host. Existing resources above a new limit are not removed."""
+    vhost = state.vhost(get_str(command, "vhost"))
+    limits = get_mapping(command, "limits")
+    new_limits = {name: value for name, value in limits.items() if isinstance(value, int)}
+    if vhost.limits == new_limits:
+        return None, []
+    vhost.limits = new_limits
+    return None, [DefinitionsChanged()]

@@ -1,0 +1,228 @@
+"""Metadata commands for cluster bootstrap and node membership."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import get_args
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.messages.table_values import to_compact_json
+from brokers.embedded.engine.core.metadata.changes.access import create_vhost
+from brokers.embedded.engine.core.metadata.changes.fields import (
+    get_bool,
+    get_int,
+    get_ints,
+    get_optional_int,
+    get_str,
+    get_str_mapping,
+    get_strs,
+)
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import (
+    DefinitionsChanged,
+    Event,
+    NodeChanged,
+    NodeRemoved,
+    Reason,
+    UserChanged,
+)
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import Drain, NodeInfo, Permission, User
+
+MAX_NODE_ID = 65535
+DRAIN_STATES: tuple[Drain, ...] = get_args(Drain)
+
+
+def bootstrap(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Initialize the cluster. Idempotent for the same cluster ID; a different ID is rejected (406)."""
+    cluster, user = get_str(command, "cluster"), get_str(command, "user")
+    password_hash = get_str(command, "password_hash")
+    nodes = command.get("nodes")
+    if not cluster or not isinstance(nodes, list):
+        raise ValueError("bootstrap requires a cluster ID and a list of nodes")
+    vhost, tags, format_ = get_str(command, "vhost"), get_strs(command, "tags"), get_int(command, "format")
+    permission = Permission(*(get_str(command, key) for key in ("configure", "write", "read")))
+    if state.cluster:
+        if state.cluster != cluster:
+            raise errors.precondition_failed(
+                f"cannot bootstrap cluster '{cluster}': this cluster is already '{state.cluster}'"
+            )
+        return {"created": False}, []
+    infos = [_parse_initial_node(node) for node in nodes]
+    if len({info.id for info in infos}) != len(infos):
+        raise ValueError(f"duplicate node IDs: {sorted(info.id for info in infos)}")
+
+    state.cluster, state.default_vhost, state.format = cluster, vhost, format_
+    events = create_vhost(state, vhost)
+    if user:
+        state.users[user] = User(user, password_hash, tags)
+        state.permissions[user] = {vhost: permission}
+        events += [UserChanged(user)]
+    for info in infos:
+        events += _store_node(state, info)
+    return {"created": True}, events
+
+
+def raise_format(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Raise the cluster's data and protocol version. Nodes that do not support it can no longer rejoin."""
+    state.format = max(state.format, get_int(command, "format"))
+    return None, []
+
+
+def _parse_initial_node(node: object) -> NodeInfo:
+    match node:
+        case [int(node_id), str(name), dict(addresses)] if 1 <= node_id <= MAX_NODE_ID:
+            return NodeInfo(node_id, name, {str(key): str(value) for key, value in addresses.items()})
+    raise ValueError(f"node {node!r} must be [id in 1..{MAX_NODE_ID}, name, addresses]")
+
+
+def add_node(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Add a node with a new ID, or update the name and addresses of an existing node."""
+    name, addresses = get_str(command, "name"), get_str_mapping(command, "addresses")
+    node_id = get_optional_int(command, "node")
+    if node_id is None:
+        node_id = state.next_node
+    existing = state.nodes.get(node_id)
+    if existing is None and node_id < state.next_node:
+        raise errors.precondition_failed(
+            f"node {node_id} was removed from the cluster; node IDs cannot be reused"
+        )
+    if node_id > MAX_NODE_ID:
+        raise errors.precondition_failed(f"node IDs are exhausted: the maximum is {MAX_NODE_ID}")
+    for node in state.nodes.values():
+        if node.name == name and node.id != node_id:
+            raise errors.precondition_failed(
+                f"node name '{name}' is taken by node {node.id}: remove that node first"
+            )
+    info = (
+        NodeInfo(node_id, name, addresses)
+        if existing is None
+        else replace(existing, name=name, addresses=addresses)
+    )
+    return node_id, [] if info == existing else _store_node(state, info)
+
+
+def _store_node(state: MetadataState, node: NodeInfo) -> list[Event]:
+    state.nodes[node.id] = node
+    state.next_node = max(state.next_node, node.id + 1)
+    return [NodeChanged(node)]
+
+
+def remove_node(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Remove a node permanently. Rejected (406) while the node hosts queue replicas."""
+    node = _get_node(state, command)
+    hosted = [queue for queue in state.queues() if node.id in queue.replicas]
+    if hosted:
+        raise errors.precondition_failed(
+            f"node {node.id} still has replicas of {len(hosted)} queues: move them first"
+        )
+    events = _clean_up_process(state, node)
+    del state.nodes[node.id]
+    return None, [*events, NodeRemoved(node)]
+
+
+def give_up_nodes(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Remove nodes permanently, even if they host replicas. Idempotent.
+
+    A command without nodes comes from a forced recovery that retains all nodes. It removes no node, but still
+    changes the cluster ID.
+    """
+    fallback_node, cluster = _get_node(state, command), get_str(command, "cluster")
+    requested = set(get_ints(command, "nodes"))
+    lost = sorted(state.nodes.keys() & requested - {fallback_node.id})
+    if requested and not lost:
+        return None, []
+    state.cluster, state.next_group = cluster, max(state.next_group, get_int(command, "next_group"))
+    events: list[Event] = []
+    # Sort for determinism: a state restored from a snapshot holds its queues in a different order.
+    for _, queue in sorted(state.by_group.items()):
+        remaining = tuple(node for node in queue.replicas if node not in lost)
+        if remaining != queue.replicas:
+            events += state.replace_queue(queue, replace(queue, replicas=remaining or (fallback_node.id,)))
+    for node_id in lost:
+        events += _clean_up_process(state, state.nodes[node_id])
+        events.append(NodeRemoved(state.nodes.pop(node_id)))
+    return None, events
+
+
+def node_started(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Record a node's new boot ID, and drop its previous transient queues and cached command results."""
+    node, boot = _get_node(state, command), get_int(command, "boot")
+    if node.boot == boot:
+        return None, []
+    events = _clean_up_process(state, node)
+    state.nodes[node.id] = replace(node, boot=boot)
+    return None, [*events, NodeChanged(state.nodes[node.id])]
+
+
+def node_lost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete the transient queues of an unreachable node, but retain its cached command results in case it returns.
+
+    Ignored if the node has restarted since.
+    """
+    node = _get_node(state, command)
+    if node.boot != get_int(command, "boot"):
+        return None, []
+    return None, state.remove_queues(state.transient_queues_on(node.id), Reason.NODE_GONE)
+
+
+def node_gone(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete the transient queues and cached command results of a node that has exited.
+
+    Ignored if the node has restarted since.
+    """
+    node = _get_node(state, command)
+    if node.boot != get_int(command, "boot"):
+        return None, []
+    return None, _clean_up_process(state, node)
+
+
+def set_drain(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Start or end draining a node for maintenance."""
+    node, drain = _get_node(state, command), get_str(command, "drain")
+    if drain not in DRAIN_STATES:
+        raise ValueError(f"'drain' must be one of {DRAIN_STATES}, not {drain!r}")
+    changed = replace(node, drain=drain)
+    if changed == node:
+        return None, []
+    state.nodes[node.id] = changed
+    return None, [NodeChanged(changed)]
+
+
+def set_automatic_balance(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    state.automatic_balance = get_bool(command, "on")
+    return None, []
+
+
+def set_global_parameter(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    name, value = get_str(command, "name"), command.get("value")
+    is_new = name not in state.global_parameters
+    # Compare the encodings, because 1, 1.0 and true are equal in Python.
+    if not is_new and to_compact_json(state.global_parameters[name]) == to_compact_json(value):
+        return {"created": False}, []
+    state.global_parameters[name] = value
+    return {"created": is_new}, [DefinitionsChanged()]
+
+
+def delete_global_parameter(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete a global parameter. Rejected (404) if it does not exist."""
+    name = get_str(command, "name")
+    if name not in state.global_parameters:
+        raise errors.not_found(f"no global parameter '{name}'")
+    del state.global_parameters[name]
+    return None, [DefinitionsChanged()]
+
+
+def _clean_up_process(state: MetadataState, node: NodeInfo) -> list[Event]:
+    events = state.remove_queues(state.transient_queues_on(node.id), Reason.NODE_GONE)
+    if node.boot:
+        state.sessions.end(node.boot)
+    return events
+
+
+def _get_node(state: MetadataState, command: Command) -> NodeInfo:
+    node_id = get_int(command, "node")
+    node = state.nodes.get(node_id)
+    if node is None:
+        raise errors.not_found(f"no node {node_id} in the cluster")
+    return node

@@ -1,0 +1,224 @@
+"""Metadata commands for exchanges, bindings, queues and replica placement."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.errors import resource
+from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata.changes.fields import (
+    get_bool,
+    get_int,
+    get_ints,
+    get_mapping,
+    get_optional_int,
+    get_optional_str,
+    get_str,
+)
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.equivalence import (
+    check_exchange_equivalent,
+    check_exclusive_access,
+    check_queue_equivalent,
+)
+from brokers.embedded.engine.core.metadata.events import DefinitionsChanged, Event, Reason
+from brokers.embedded.engine.core.metadata.placement import choose_replicas
+from brokers.embedded.engine.core.metadata.policies import MAX_QUEUES
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import (
+    DELAY_QUEUE,
+    Binding,
+    Exchange,
+    QueueInfo,
+    ResourceKind,
+)
+from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE
+
+
+def declare_exchange(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Create the exchange. If it already exists, the declaration must be equivalent (406)."""
+    exchange = Exchange(
+        vhost=get_str(command, "vhost"),
+        name=get_str(command, "name"),
+        type=get_str(command, "type"),
+        durable=get_bool(command, "durable"),
+        auto_delete=get_bool(command, "auto_delete"),
+        internal=get_bool(command, "internal"),
+        arguments=arguments_from_json(command.get("arguments")),
+    )
+    vhost = state.vhost(exchange.vhost)
+    existing = vhost.exchanges.get(exchange.name)
+    if existing is not None:
+        check_exchange_equivalent(
+            existing,
+            exchange.type,
+            exchange.durable,
+            exchange.auto_delete,
+            exchange.internal,
+            exchange.arguments,
+        )
+        return {"created": False}, []
+    delay_events: list[Event] = []
+    if exchange.type == DELAYED_MESSAGE:
+        replicas = place_replicas(state, get_mapping(command, "place"))
+        delay_events = state.add_queue(_new_delay_queue(state, exchange, replicas))
+    vhost.add_exchange(exchange)
+    return {"created": True}, [DefinitionsChanged(added=[exchange]), *delay_events]
+
+
+def _new_delay_queue(state: MetadataState, exchange: Exchange, replicas: tuple[int, ...]) -> QueueInfo:
+    group = state.next_group
+    state.next_group += 1
+    return QueueInfo(
+        exchange.vhost,
+        exchange.name,
+        durable=True,
+        auto_delete=False,
+        exclusive=None,
+        arguments={},
+        group=group,
+        replicas=replicas,
+        type=DELAY_QUEUE,
+    )
+
+
+def delete_exchange(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete the exchange if it exists. Rejected (406) if ``if_unused`` is set and it has bindings."""
+    vhost, name = state.vhost(get_str(command, "vhost")), get_str(command, "name")
+    if_unused = get_bool(command, "if_unused")
+    if name not in vhost.exchanges:
+        return {"deleted": False}, []
+    if if_unused and vhost.bindings_from(name):
+        raise errors.in_use(ResourceKind.EXCHANGE, name, vhost.name)
+    removed = vhost.remove_exchange(name)
+    return {"deleted": True}, [
+        DefinitionsChanged(removed=removed),
+        *state.remove_delay_queues(vhost, removed),
+    ]
+
+
+def bind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Add the binding if it does not exist.
+
+    Rejected if the source or destination is missing (404), or for another connection's exclusive queue (405).
+    """
+    binding = _parse_binding(command)
+    connection = get_str(command, "connection")
+    state.exchange(binding.vhost, binding.source)
+    if binding.kind is ResourceKind.QUEUE:
+        check_exclusive_access(state.queue(binding.vhost, binding.destination), connection)
+    else:
+        state.exchange(binding.vhost, binding.destination)
+    added = state.vhosts[binding.vhost].bind(binding)
+    return None, [DefinitionsChanged(added=[binding])] if added else []
+
+
+def unbind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Remove the binding if it exists, and delete an auto-delete exchange that loses its last binding."""
+    binding = _parse_binding(command)
+    connection = get_str(command, "connection")
+    vhost = state.vhost(binding.vhost)
+    if not vhost.has_binding(binding.key):
+        return None, []
+    if binding.kind is ResourceKind.QUEUE:
+        check_exclusive_access(vhost.queues[binding.destination], connection)
+    removed = vhost.unbind(binding.key)
+    return None, [DefinitionsChanged(removed=removed), *state.remove_delay_queues(vhost, removed)]
+
+
+def _parse_binding(command: Command) -> Binding:
+    return Binding(
+        vhost=get_str(command, "vhost"),
+        source=get_str(command, "source"),
+        kind=ResourceKind(get_str(command, "kind")),
+        destination=get_str(command, "destination"),
+        routing_key=get_str(command, "routing_key"),
+        arguments=arguments_from_json(command.get("arguments")),
+    )
+
+
+def declare_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Create the queue. If it already exists, the declaration must be equivalent (405, 406)."""
+    requested = QueueInfo(
+        vhost=get_str(command, "vhost"),
+        name=get_str(command, "name"),
+        durable=get_bool(command, "durable"),
+        auto_delete=get_bool(command, "auto_delete"),
+        exclusive=get_optional_str(command, "exclusive"),
+        arguments=arguments_from_json(command.get("arguments")),
+        group=state.next_group,
+        replicas=get_ints(command, "replicas"),
+        home=get_optional_int(command, "home"),
+        type=get_str(command, "type"),
+    )
+    existing = state.vhost(requested.vhost).queues.get(requested.name)
+    if existing is not None:
+        check_queue_equivalent(
+            existing, requested.durable, requested.auto_delete, requested.exclusive, requested.arguments
+        )
+        return {"created": False, "group": existing.group}, []
+    limit = state.vhosts[requested.vhost].limits.get(MAX_QUEUES, -1)
+    if 0 <= limit <= len(state.vhosts[requested.vhost].queues):
+        raise errors.precondition_failed(
+            f"cannot declare queue '{requested.name}': "
+            f"queue limit in vhost '{requested.vhost}' ({limit}) is reached"
+        )
+    if requested.exclusive in state.closed_connections:
+        raise errors.queue_locked(requested.name, requested.vhost)
+    if requested.home is None and not requested.replicas:
+        requested = replace(requested, replicas=place_replicas(state, get_mapping(command, "place")))
+    state.next_group += 1
+    return {"created": True, "group": requested.group}, state.add_queue(requested)
+
+
+def place_replicas(state: MetadataState, request: Command) -> tuple[int, ...]:
+    """Choose a new queue's replica nodes from a command's ``place`` field. Raise 406 if none is available."""
+    live_nodes = [node for node in get_ints(request, "nodes") if not state.nodes or node in state.nodes]
+    if not live_nodes:
+        raise errors.precondition_failed("no node in the cluster is available to host a replica of the queue")
+    return choose_replicas(
+        get_int(request, "size"),
+        state.nodes or live_nodes,
+        state.replica_counts,
+        state.leader_counts,
+        get_int(request, "local"),
+        avoid=state.draining,
+        down=state.nodes.keys() - live_nodes,
+        domains=state.domains,
+    )
+
+
+def delete_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Delete the queue if it exists and, when ``group`` is given, still has that Raft group."""
+    vhost, name = get_str(command, "vhost"), get_str(command, "name")
+    group, reason = get_optional_int(command, "group"), Reason(get_str(command, "reason"))
+    queue = state.vhost(vhost).queues.get(name)
+    if queue is None or group not in (None, queue.group):
+        return {"deleted": False}, []
+    return {"deleted": True}, state.remove_queue(queue, reason)
+
+
+def delete_queues_of_connection(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    return None, state.close_connection(get_str(command, "connection"))
+
+
+def set_replicas(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Set the replica nodes of a queue. Rejected (406) for an empty list, or duplicate or unknown nodes."""
+    vhost, name, replicas = get_str(command, "vhost"), get_str(command, "name"), get_ints(command, "replicas")
+    # Look up by group first: a delayed exchange's internal queue has the exchange's name and is not in the
+    # queue table.
+    queue = state.by_group.get(get_int(command, "group")) or state.queue(vhost, name)
+    description = resource(ResourceKind.QUEUE, name, vhost)
+    if (queue.vhost, queue.name, queue.group) != (vhost, name, get_int(command, "group")):
+        raise errors.precondition_failed(f"{description} was deleted and redeclared in the meantime")
+    if queue.home is not None:
+        raise errors.precondition_failed(f"{description} is transient: it exists only on node {queue.home}")
+    if not replicas or len(set(replicas)) != len(replicas):
+        raise errors.precondition_failed(f"replicas of {description} must be one or more different nodes")
+    unknown = [node for node in replicas if node not in state.nodes]
+    if unknown:
+        raise errors.precondition_failed(f"node {unknown[0]} is not in the cluster")
+    if queue.replicas == replicas:
+        return None, []
+    return None, state.replace_queue(queue, replace(queue, replicas=replicas))

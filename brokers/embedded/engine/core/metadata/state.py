@@ -1,0 +1,209 @@
+"""The replicated state of the metadata group, and the primitive operations that modify it.
+
+The state depends only on the applied commands. Indexes and counts are derived and are not part of a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+
+from brokers.embedded.engine.cluster_format import OLDEST_FORMAT
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.metadata.events import (
+    Event,
+    QueueChanged,
+    QueueCreated,
+    QueueDeleted,
+    Reason,
+)
+from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
+from brokers.embedded.engine.core.metadata.placement import FaultDomain
+from brokers.embedded.engine.core.metadata.sessions import Sessions
+from brokers.embedded.engine.core.metadata.topology import (
+    CONSOLE_VHOST,
+    DEFAULT_VHOST,
+    DELAY_QUEUE,
+    Definition,
+    Exchange,
+    NodeInfo,
+    Permission,
+    QueueInfo,
+    TopicPermission,
+    User,
+)
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
+
+MAX_CLOSED_CONNECTIONS = 1024
+"""Closed connections are tracked so that a retried declaration cannot create an exclusive queue for one."""
+
+QueueKey = tuple[str, str]
+"""The identity of a queue: (vhost, name)."""
+
+
+class MetadataState:
+    """The metadata that is replicated to all nodes."""
+
+    def __init__(self) -> None:
+        self.cluster = ""
+        self.format = OLDEST_FORMAT
+        """The format version of peer messages, logs and snapshots. All nodes support it."""
+        self.next_group = 1
+        self.next_node = 1
+        self.vhosts: dict[str, VHost] = {}
+        self.users: dict[str, User] = {}
+        self.user_limits: dict[str, dict[str, int]] = {}
+        """Connection and channel limits by user and limit name. Only users that have a limit are listed."""
+        self.permissions: dict[str, dict[str, Permission]] = {}
+        self.topic_permissions: dict[str, dict[str, dict[str, TopicPermission]]] = {}
+        """Topic permissions by user, vhost and exchange."""
+        self.default_vhost = DEFAULT_VHOST
+        """The name of the virtual host that was created with the cluster. It may have been deleted since."""
+        self.global_parameters: dict[str, object] = {}
+        """JSON values by name."""
+        self.nodes: dict[int, NodeInfo] = {}
+        self.automatic_balance = True
+        """Whether queue leaders are rebalanced automatically."""
+        self.sessions = Sessions()
+        self.closed_connections: dict[str, None] = {}
+        self.relocated_groups: set[int] = set()
+        """Groups whose replica set has changed since they were created."""
+
+        self.by_group: dict[int, QueueInfo] = {}
+        self.replica_counts: Counter[int] = Counter()
+        self.leader_counts: Counter[int] = Counter()
+        self._exclusive_queues: dict[str, dict[QueueKey, None]] = {}
+        self._transient_queues: dict[int, dict[QueueKey, None]] = {}
+
+    @property
+    def draining(self) -> frozenset[int]:
+        """The nodes that are being drained and must not lead queues."""
+        return frozenset(node.id for node in self.nodes.values() if node.drain)
+
+    @property
+    def domains(self) -> dict[int, FaultDomain]:
+        """The fault domain of each node."""
+        return {node.id: FaultDomain(node.zone or node.machine, node.machine) for node in self.nodes.values()}
+
+    def cluster_name(self, configured_name: str) -> str:
+        """Return the name that an operator has set, or else ``configured_name``."""
+        return str(self.global_parameters.get(CLUSTER_NAME, configured_name))
+
+    def queues(self) -> Iterator[QueueInfo]:
+        """Iterate over the queues of all virtual hosts."""
+        return iter(self.by_group.values())
+
+    def application_vhosts(self) -> list[VHost]:
+        """Return all virtual hosts except the console's, for listings and exports."""
+        return [vhost for vhost in self.vhosts.values() if vhost.name != CONSOLE_VHOST]
+
+    def vhost(self, name: str) -> VHost:
+        """Return the virtual host. Raise ``AmqpError`` 530 if it does not exist."""
+        vhost = self.vhosts.get(name)
+        if vhost is None:
+            raise errors.vhost_not_found(name)
+        return vhost
+
+    def queue(self, vhost: str, name: str) -> QueueInfo:
+        """Return the queue. Raise ``AmqpError`` 404 if it does not exist, or 530 if the vhost does not."""
+        queue = self.vhost(vhost).queues.get(name)
+        if queue is None:
+            raise errors.no_queue(name, vhost)
+        return queue
+
+    def exchange(self, vhost: str, name: str) -> Exchange:
+        """Return the exchange. Raise ``AmqpError`` 404 if it does not exist, or 530 if the vhost does not."""
+        exchange = self.vhost(vhost).exchanges.get(name)
+        if exchange is None:
+            raise errors.no_exchange(name, vhost)
+        return exchange
+
+    def deduplication_rules(self, group: int) -> Mapping[str, DeduplicationRule]:
+        """Return the deduplication rules, by exchange name, in the vhost of queue ``group``."""
+        queue = self.by_group.get(group)
+        return {} if queue is None else self.vhosts[queue.vhost].deduplication_rules
+
+    def queues_of_connection(self, connection: str) -> list[QueueInfo]:
+        """Return the exclusive queues of a connection."""
+        return [self.vhosts[vhost].queues[name] for vhost, name in self._exclusive_queues.get(connection, ())]
+
+    def transient_queues_on(self, node: int) -> list[QueueInfo]:
+        return [self.vhosts[vhost].queues[name] for vhost, name in self._transient_queues.get(node, ())]
+
+    # Primitive operations. Each keeps the vhosts, indexes and counts consistent, and returns its events.
+
+    def add_queue(self, queue: QueueInfo) -> list[Event]:
+        self.vhosts[queue.vhost].add_queue(queue)
+        self._index(queue)
+        return [QueueCreated(queue)]
+
+    def replace_queue(self, before: QueueInfo, after: QueueInfo) -> list[Event]:
+        if after.replicas != before.replicas:
+            self.relocated_groups.add(after.group)
+        self._unindex(before)
+        self.vhosts[after.vhost].replace_queue(after)
+        self._index(after)
+        return [QueueChanged(before, after)]
+
+    def remove_queue(self, queue: QueueInfo, reason: Reason) -> list[Event]:
+        vhost = self.vhosts[queue.vhost]
+        self._unindex(queue)
+        self.relocated_groups.discard(queue.group)
+        if queue.type == DELAY_QUEUE:
+            del vhost.delay_queues[queue.name]
+            return [QueueDeleted(queue, reason)]
+        removed = vhost.remove_queue(queue.name)
+        return [*self.remove_delay_queues(vhost, removed), QueueDeleted(queue, reason, removed)]
+
+    def remove_queues(self, queues: Iterable[QueueInfo], reason: Reason = Reason.DELETED) -> list[Event]:
+        events: list[Event] = []
+        for queue in list(queues):
+            # a delay queue may already be gone with its auto-delete exchange
+            if queue.group in self.by_group:
+                events += self.remove_queue(queue, reason)
+        return events
+
+    def remove_delay_queues(self, vhost: VHost, removed: Iterable[Definition]) -> list[Event]:
+        """Remove the internal queues of any delayed exchanges among ``removed``."""
+        exchanges = (item.name for item in removed if isinstance(item, Exchange))
+        return self.remove_queues(
+            [vhost.delay_queues[name] for name in exchanges if name in vhost.delay_queues]
+        )
+
+    def close_connection(self, connection: str) -> list[Event]:
+        """Remove the connection's exclusive queues and record it as closed."""
+        self.closed_connections[connection] = None
+        while len(self.closed_connections) > MAX_CLOSED_CONNECTIONS:
+            del self.closed_connections[next(iter(self.closed_connections))]
+        return self.remove_queues(self.queues_of_connection(connection), Reason.CONNECTION_CLOSED)
+
+    def _index(self, queue: QueueInfo) -> None:
+        self.by_group[queue.group] = queue
+        self._update_counts(queue, 1)
+        if queue.exclusive is not None:
+            self._exclusive_queues.setdefault(queue.exclusive, {})[queue.vhost, queue.name] = None
+        if queue.home is not None:
+            self._transient_queues.setdefault(queue.home, {})[queue.vhost, queue.name] = None
+
+    def _unindex(self, queue: QueueInfo) -> None:
+        del self.by_group[queue.group]
+        self._update_counts(queue, -1)
+        key = (queue.vhost, queue.name)
+        if queue.exclusive is not None:
+            owned = self._exclusive_queues[queue.exclusive]
+            del owned[key]
+            if not owned:
+                del self._exclusive_queues[queue.exclusive]
+        if queue.home is not None:
+            transient = self._transient_queues[queue.home]
+            del transient[key]
+            if not transient:
+                del self._transient_queues[queue.home]
+
+    def _update_counts(self, queue: QueueInfo, delta: int) -> None:
+        members = queue.replicas if queue.home is None else (queue.home,)
+        for node in members:
+            self.replica_counts[node] += delta
+        if members:
+            self.leader_counts[members[0]] += delta

@@ -1,0 +1,179 @@
+"""The replicated state machine for vhosts, users, permissions, exchanges, bindings, queues and nodes.
+
+Every node applies the same commands in the same order and reaches the same state and results, because a
+change depends only on the state and the command. Reads are served locally.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import snapshot
+from brokers.embedded.engine.core.metadata.authorization import (
+    CONSOLE_USER,
+    Authorizer,
+    Principal,
+    TokenAuthorizer,
+    UserAuthorizer,
+    can_open_vhost,
+)
+from brokers.embedded.engine.core.metadata.changes import CHANGES, Change
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import Event, NodeChanged, NodeRemoved
+from brokers.embedded.engine.core.metadata.oauth_scopes import Token
+from brokers.embedded.engine.core.metadata.sessions import CachedResult, StaleCommand
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import Permission
+
+
+class UnknownCommand(Exception):
+    """A command written by a newer release, which this node cannot apply.
+
+    Skipping it would make this replica diverge permanently, so the node must stop and be upgraded.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result of applying a command.
+
+    ``error`` is set if the command was rejected, in which case nothing changed. ``value`` is its JSON result.
+    A duplicate command has the original error and value, no events, and ``is_duplicate`` set.
+    """
+
+    error: AmqpError | None = None
+    events: tuple[Event, ...] = ()
+    value: object = None
+    is_duplicate: bool = False
+
+
+class Metadata:
+    """One node's replica of the metadata. Only ``apply`` and ``restore`` may modify ``state``."""
+
+    def __init__(self) -> None:
+        self.state = MetadataState()
+        self.generation = 0
+        """Incremented whenever routing or permissions may have changed, to invalidate caches. Not replicated."""
+
+    def apply(self, command: Command) -> Result:
+        """Apply one committed command.
+
+        An invalid command yields an error result, identically on all replicas. An unexpected exception
+        becomes the ``__cause__`` of that error.
+
+        Raises:
+            UnknownCommand: If the ``op`` comes from a newer release.
+        """
+        change = CHANGES.get(str(command.get("op")))
+        if change is None:
+            raise UnknownCommand(f"metadata command {command.get('op')!r} is unknown: this node is too old")
+        try:
+            request_id = _parse_request_id(command)
+            cached = (
+                None if request_id is None else self.state.sessions.find(request_id.boot, request_id.serial)
+            )
+        except StaleCommand as stale:
+            return Result(errors.internal_error(str(stale)), is_duplicate=True)
+        except ValueError as error:
+            return Result(_malformed(error))
+        if cached is not None:
+            return _from_cached_result(cached)
+        result = self._apply_change(change, command)
+        if request_id is not None:
+            self.state.sessions.record(
+                request_id.boot, request_id.serial, _to_cached_result(result), request_id.low
+            )
+        if any(not isinstance(event, NodeChanged | NodeRemoved) for event in result.events):
+            self.generation += 1
+        return result
+
+    def _apply_change(self, change: Change, command: Command) -> Result:
+        try:
+            value, events = change(self.state, command)
+        except AmqpError as error:
+            return Result(error)
+        except ValueError as error:
+            return Result(_malformed(error))
+        except Exception as error:
+            # The error is part of the replicated state, so its text includes only the exception type, which
+            # is the same on all replicas.
+            failure = errors.internal_error(f"metadata command failed: {type(error).__name__}")
+            failure.__cause__ = error
+            return Result(failure)
+        return Result(None, tuple(events), value)
+
+    def snapshot(self) -> bytes:
+        """Serialize the state. Replicas that applied the same commands produce identical bytes."""
+        return snapshot.dump(self.state)
+
+    def restore(self, data: bytes) -> list[Event]:
+        """Replace the state with a snapshot, and return events that describe the difference.
+
+        Raise ``ValueError`` and leave the state unchanged if the snapshot is invalid.
+        """
+        before, self.state = self.state, snapshot.load(data)
+        self.generation += 1
+        return snapshot.diff_states(before, self.state)
+
+    def digest(self) -> str:
+        """Return a hash of the state, for comparing replicas."""
+        return hashlib.sha256(self.snapshot()).hexdigest()
+
+    def authorizer(self, user: Principal | None, vhost: str) -> Authorizer:
+        """Return the current permissions of ``user`` in ``vhost``. None stands for an operator."""
+        if isinstance(user, Token):
+            return TokenAuthorizer(user, vhost)
+        if user is None or user == CONSOLE_USER:
+            return UserAuthorizer("", vhost, Permission(".*", ".*", ".*"), {})
+        permission = self.state.permissions.get(user, {}).get(vhost)
+        topics = self.state.topic_permissions.get(user, {}).get(vhost, {})
+        return UserAuthorizer(user, vhost, permission, topics)
+
+    def check_open(self, user: Principal, vhost: str) -> None:
+        """Raise ``AmqpError`` 530 if ``vhost`` does not exist or ``user`` may not open it."""
+        self.state.vhost(vhost)
+        if isinstance(user, Token):
+            # The console's own virtual hosts are closed to tokens, whatever their scopes match.
+            if vhost.startswith(CONSOLE_USER) or not user.grants(vhost):
+                raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{user.user}'")
+            return
+        if user != CONSOLE_USER and not can_open_vhost(self.state.permissions, user, vhost):
+            raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{user}'")
+
+
+class _RequestId(NamedTuple):
+    boot: int
+    serial: int
+    low: int
+
+
+def _parse_request_id(command: Command) -> _RequestId | None:
+    """Return the command's request ID, or None if it has none."""
+    request_id, low = command.get("id"), command.get("low", 0)
+    if request_id is None:
+        return None
+    match request_id, low:
+        case [int(boot), int(serial)], int():
+            return _RequestId(boot, serial, low)
+    raise ValueError(
+        "the ID of a metadata command must be [boot ID, serial number] and 'low' (its sender's oldest "
+        f"pending serial number) an integer, not {request_id!r} and {low!r}"
+    )
+
+
+def _malformed(error: ValueError) -> AmqpError:
+    return errors.precondition_failed(f"malformed metadata command: {error}")
+
+
+def _to_cached_result(result: Result) -> CachedResult:
+    error = result.error
+    return (None if error is None else [error.code, error.text, error.scope], result.value)
+
+
+def _from_cached_result(cached: CachedResult) -> Result:
+    fields, value = cached
+    return Result(None if fields is None else AmqpError(*fields), (), value, is_duplicate=True)  # type: ignore[arg-type]  # as _answer wrote them

@@ -1,0 +1,179 @@
+"""A virtual host's exchanges, queues and bindings, with indexes for fast updates and routing.
+
+These methods only keep the data consistent. Authorization is in ``handlers`` and ``authorization``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import TypeVar
+
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.topology import (
+    DELAY_QUEUE,
+    PREDECLARED_EXCHANGES,
+    Binding,
+    BindingKey,
+    Definition,
+    Destination,
+    Exchange,
+    QueueInfo,
+    ResourceKind,
+)
+from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule, exchange_rule
+from brokers.embedded.engine.core.routing.local_random import LOCAL_RANDOM, LocalChooser
+from brokers.embedded.engine.core.routing.tables import RoutingTable, create_table, routing_type
+
+
+class VHost:
+    def __init__(self, name: str, description: str = "", tags: Iterable[str] = ()) -> None:
+        self.name = name
+        self.description = description
+        self.tags = tuple(tags)
+        self.default_queue_type = ""
+        """The type of new queues that are declared without one. If empty, the node's default applies."""
+        self.exchanges: dict[str, Exchange] = {}
+        self.queues: dict[str, QueueInfo] = {}
+        self.delay_queues: dict[str, QueueInfo] = {}
+        """The hidden queues that hold the messages of delayed exchanges, by exchange name."""
+        self.is_protected = False
+        """True if a deletion of the virtual host is rejected."""
+        self.tables: dict[str, RoutingTable] = {}
+        self.random_exchanges: dict[str, LocalChooser] = {}
+        """The exchanges that route each message to a random one of their matches, by name."""
+        self.deduplication_rules: dict[str, DeduplicationRule] = {}
+        """The rules of the deduplicating exchanges, by exchange name."""
+        self.policies: dict[str, Policy] = {}
+        self.operator_policies: dict[str, Policy] = {}
+        self.tracing = False
+        """True if publishes and deliveries are copied to the firehose exchange."""
+        self.limits: dict[str, int] = {}
+        """The ``max-connections`` and ``max-queues`` limits. A missing or negative value means no limit."""
+        self._bindings: dict[BindingKey, Binding] = {}
+        self._by_source: dict[str, dict[BindingKey, Binding]] = {}
+        self._by_target: dict[Destination, dict[BindingKey, Binding]] = {}
+
+    def declare_predeclared(self) -> None:
+        """Add the standard ``amq.*`` exchanges."""
+        for name, kind in PREDECLARED_EXCHANGES.items():
+            if name not in self.exchanges:
+                self.add_exchange(Exchange(self.name, name, kind))
+
+    # Exchanges and queues
+
+    def add_exchange(self, exchange: Exchange) -> None:
+        self.exchanges[exchange.name] = exchange
+        self.tables[exchange.name] = create_table(exchange.type, exchange.arguments)
+        if routing_type(exchange) == LOCAL_RANDOM:
+            self.random_exchanges[exchange.name] = LocalChooser()
+        rule = exchange_rule(exchange.name, exchange.type, exchange.arguments)
+        if rule is not None:
+            self.deduplication_rules[exchange.name] = rule
+
+    def remove_exchange(self, name: str) -> list[Definition]:
+        """Remove an exchange, its bindings, and any auto-delete exchanges that lose their last binding.
+
+        Return all removed exchanges and bindings, starting with this exchange.
+        """
+        removed: list[Definition] = []
+        pending = [name]
+        while pending:
+            name = pending.pop(0)
+            if (exchange := self.exchanges.pop(name, None)) is None:
+                continue
+            removed.append(exchange)
+            incoming = list(self._by_target.get((ResourceKind.EXCHANGE, name), {}).values())
+            # A binding from the exchange to itself is both outgoing and incoming.
+            bindings = {
+                **self._by_source.get(name, {}),
+                **self._by_target.get((ResourceKind.EXCHANGE, name), {}),
+            }
+            for binding in bindings.values():
+                self._remove_binding(binding)
+            removed += bindings.values()
+            del self.tables[name]
+            self.random_exchanges.pop(name, None)
+            self.deduplication_rules.pop(name, None)
+            pending.extend(self._find_unused(binding.source for binding in incoming))
+        return removed
+
+    def add_queue(self, queue: QueueInfo) -> None:
+        self._queue_table(queue)[queue.name] = queue
+
+    def _queue_table(self, queue: QueueInfo) -> dict[str, QueueInfo]:
+        return self.delay_queues if queue.type == DELAY_QUEUE else self.queues
+
+    def replace_queue(self, queue: QueueInfo) -> None:
+        """Replace a queue's metadata, retaining its bindings."""
+        self._queue_table(queue)[queue.name] = queue
+
+    def remove_queue(self, name: str) -> list[Definition]:
+        """Remove a queue. Return the bindings and auto-delete exchanges that were removed with it."""
+        del self.queues[name]
+        bindings = list(self._by_target.get((ResourceKind.QUEUE, name), {}).values())
+        for binding in bindings:
+            self._remove_binding(binding)
+        return [*bindings, *self._remove_unused(binding.source for binding in bindings)]
+
+    # Bindings
+
+    @property
+    def bindings(self) -> Collection[Binding]:
+        """All stored bindings. The default exchange's bindings are implicit and not included."""
+        return self._bindings.values()
+
+    def has_binding(self, key: BindingKey) -> bool:
+        return key in self._bindings
+
+    def bindings_from(self, source: str) -> Collection[Binding]:
+        return self._by_source.get(source, {}).values()
+
+    def bindings_to(self, target: Destination) -> Collection[Binding]:
+        return self._by_target.get(target, {}).values()
+
+    def bind(self, binding: Binding) -> bool:
+        """Add a binding whose source and destination exist. Return False if it was already present."""
+        key = binding.key
+        if key in self._bindings:
+            return False
+        self._bindings[key] = binding
+        self._by_source.setdefault(binding.source, {})[key] = binding
+        self._by_target.setdefault(binding.target, {})[key] = binding
+        self.tables[binding.source].add(binding)
+        return True
+
+    def unbind(self, key: BindingKey) -> list[Definition]:
+        """Remove a binding. Return it, and the auto-delete exchanges and bindings that were removed with it."""
+        binding = self._bindings[key]
+        self._remove_binding(binding)
+        return [binding, *self._remove_unused([binding.source])]
+
+    def _remove_binding(self, binding: Binding) -> None:
+        key = binding.key
+        del self._bindings[key]
+        _discard(self._by_source, binding.source, key)
+        _discard(self._by_target, binding.target, key)
+        self.tables[binding.source].remove(binding)
+
+    def _find_unused(self, sources: Iterable[str]) -> list[str]:
+        """Return the auto-delete exchanges in ``sources`` that have no bindings left."""
+        return [
+            source
+            for source in dict.fromkeys(sources)
+            if source not in self._by_source
+            and source in self.exchanges
+            and self.exchanges[source].auto_delete
+        ]
+
+    def _remove_unused(self, sources: Iterable[str]) -> list[Definition]:
+        return [removed for name in self._find_unused(sources) for removed in self.remove_exchange(name)]
+
+
+Name = TypeVar("Name", str, Destination)
+
+
+def _discard(index: dict[Name, dict[BindingKey, Binding]], name: Name, key: BindingKey) -> None:
+    entries = index[name]
+    del entries[key]
+    if not entries:
+        del index[name]

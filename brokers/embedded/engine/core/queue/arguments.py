@@ -1,0 +1,291 @@
+"""Supported queue and consumer arguments, with a validator for each.
+
+Values are validated on input from a client, policy or import, and again when they take effect. A stored value
+that is invalid is treated as unset.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.properties import MAX_TTL_MS
+from brokers.embedded.engine.core.amqp.table import short_string
+from brokers.embedded.engine.core.messages.table_values import Arguments, type_name
+
+STREAM = "stream"
+"""A queue type with non-destructive consumers, which drops messages only by size and age."""
+QUEUE_TYPES = ("classic", "quorum", STREAM)
+QUEUE_TYPE = "x-queue-type"
+DEAD_LETTER_EXCHANGE = "x-dead-letter-exchange"
+DEAD_LETTER_KEY = "x-dead-letter-routing-key"
+GROUP_HEADER = "x-group-header"
+
+MAX_PRIORITY = 255
+MAX_LONG = 2**63 - 1
+"""The largest integer that RabbitMQ reads from a table."""
+
+MAX_SEGMENT_BYTES = 3_000_000_000
+MIN_RATE, MAX_RATE = 0.001, 1_000_000
+RATE_EXPECTATION = f"a number of messages per second from {MIN_RATE} to {MAX_RATE}"
+MAX_BREAKER_WINDOW = 1000
+
+_DECIMAL = re.compile(r"[0-9]{1,12}(\.[0-9]{1,12})?")
+_AGE = re.compile("([0-9]{1,12})([YMDhms])")
+_SECONDS = {"Y": 365 * 86_400, "M": 30 * 86_400, "D": 86_400, "h": 3600, "m": 60, "s": 1}
+_MILLISECONDS = re.compile(r"\s*([0-9]{1,12})\s*", re.ASCII)
+
+Validator = Callable[[object], str | None]
+"""Returns RabbitMQ's error text for an invalid value, or None if the value is valid."""
+
+
+def _integer(value: object) -> str | None:
+    if not isinstance(value, int) or type_name(value) not in ("signedint", "long"):
+        return f'"expected integer, got {type_name(value)}"'
+    return f"{{value_too_large,{value}}}" if value > MAX_LONG else None
+
+
+def _non_negative(value: object) -> str | None:
+    problem = _integer(value)
+    return (
+        f"{{value_negative,{value}}}" if problem is None and isinstance(value, int) and value < 0 else problem
+    )
+
+
+def _at_most(limit: int, error_name: str, base_check: Validator = _non_negative) -> Validator:
+    def check(value: object) -> str | None:
+        problem = base_check(value)
+        return (
+            f"{{{error_name},{value}}}"
+            if problem is None and isinstance(value, int) and value > limit
+            else problem
+        )
+
+    return check
+
+
+def _positive(value: object) -> str | None:
+    return _non_negative(value) or ("{value_zero,0}" if value == 0 else None)
+
+
+def _boolean(value: object) -> str | None:
+    return None if isinstance(value, bool) else f"{{unacceptable_type,{type_name(value)}}}"
+
+
+def _string(value: object) -> str | None:
+    return None if isinstance(value, str) else f"{{unacceptable_type,{type_name(value)}}}"
+
+
+def _short_string(value: object) -> str | None:
+    """Validate an exchange name or routing key, which must fit in an AMQP short string."""
+    if not isinstance(value, str):
+        return _string(value)
+    try:
+        short_string(value)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+def _header_name(value: object) -> str | None:
+    return _short_string(value) or (None if value else "the name of a header must not be empty")
+
+
+def _one_of(choices: tuple[str, ...], error_name: str) -> Validator:
+    def check(value: object) -> str | None:
+        problem = _string(value)
+        return error_name if problem is None and value not in choices else problem
+
+    return check
+
+
+def _queue_type(value: object) -> str | None:
+    problem = _string(value)
+    return (
+        f"\"unsupported queue type '{value}'\"" if problem is None and value not in QUEUE_TYPES else problem
+    )
+
+
+def _queue_version(value: object) -> str | None:
+    problem = _non_negative(value)
+    return f"\"unsupported queue version '{value}'\"" if problem is None and value not in (1, 2) else problem
+
+
+def _retry_backoff(value: object) -> str | None:
+    if not isinstance(value, str):
+        return _string(value)
+    try:
+        parse_backoff(value)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+def parse_backoff(text: str) -> tuple[int, ...]:
+    """Parse millisecond delays such as ``1000,5000,30000``. Raise ``ValueError`` if they are invalid."""
+    delays = []
+    for part in text.split(","):
+        match = _MILLISECONDS.fullmatch(part)
+        if match is None or int(match[1]) > MAX_TTL_MS:
+            raise ValueError(
+                f"{part.strip()[:40]!r} is not a number of milliseconds up to {MAX_TTL_MS}; expected a list "
+                "such as 1000,5000,30000"
+            )
+        delays.append(int(match[1]))
+    return tuple(delays)
+
+
+def _max_age(value: object) -> str | None:
+    return _string(value) or ("invalid_max_age" if parse_age(str(value)) is None else None)
+
+
+def parse_age(text: str) -> int | None:
+    """Convert an age such as ``7D`` or ``90m`` to milliseconds. Return None if it is invalid or zero."""
+    match = _AGE.fullmatch(text)
+    return int(match[1]) * _SECONDS[match[2]] * 1000 or None if match is not None else None
+
+
+def _filter_size(value: object) -> str | None:
+    return _non_negative(value) or (None if value in range(16, 256) else "it must be from 16 to 255")
+
+
+def parse_rate(value: object) -> float | None:
+    """Convert a delivery rate to messages per second. Return None if it is invalid.
+
+    A string such as ``"0.5"`` is accepted, because several client libraries cannot encode a float.
+    """
+    if isinstance(value, Decimal) or (isinstance(value, str) and _DECIMAL.fullmatch(value)):
+        value = float(value)
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return None
+    return float(value) if MIN_RATE <= value <= MAX_RATE else None
+
+
+def _delivery_rate(value: object) -> str | None:
+    return f"it must be {RATE_EXPECTATION}" if parse_rate(value) is None else None
+
+
+def _from_one_to(limit: int) -> Validator:
+    def check(value: object) -> str | None:
+        is_valid = _integer(value) is None and value in range(1, limit + 1)
+        return None if is_valid else f"it must be an integer from 1 to {limit}"
+
+    return check
+
+
+def _breaker_backoff(value: object) -> str | None:
+    return _retry_backoff(value) or (None if all(parse_backoff(str(value))) else "a delay must not be 0")
+
+
+GATE_ARGUMENTS: Mapping[str, Validator] = {
+    "x-delivery-paused": _boolean,
+    "x-delivery-rate": _delivery_rate,
+    "x-breaker-threshold": _from_one_to(99),
+    "x-breaker-window": _from_one_to(MAX_BREAKER_WINDOW),
+    "x-breaker-min-deliveries": _from_one_to(MAX_BREAKER_WINDOW),
+    "x-breaker-backoff": _breaker_backoff,
+    "x-breaker-probes": _from_one_to(100),
+}
+"""The arguments of the dispatch gate (see ``gate``)."""
+STREAM_ARGUMENTS: Mapping[str, Validator] = {
+    "x-max-age": _max_age,
+    "x-stream-max-segment-size-bytes": _at_most(MAX_SEGMENT_BYTES, "value_too_large"),
+    "x-stream-filter-size-bytes": _filter_size,
+}
+"""Arguments that only streams accept."""
+DELAYED_RETRY_ARGUMENTS: Mapping[str, Validator] = {
+    "x-delayed-retry-type": _one_of(("disabled", "all", "failed", "returned"), "invalid_delayed_retry_type"),
+    "x-delayed-retry-min": _at_most(MAX_TTL_MS, "value_too_large"),
+    "x-delayed-retry-max": _at_most(MAX_TTL_MS, "value_too_large"),
+}
+"""RabbitMQ 4.3's arguments for delaying the redelivery of requeued messages."""
+TRAFFIC_CONTROL_ARGUMENTS: Mapping[str, Validator] = {**GATE_ARGUMENTS, GROUP_HEADER: _header_name}
+"""The arguments of the dispatch gate and of message groups. RabbitMQ has none of them."""
+QUEUE_ARGUMENTS: Mapping[str, Validator] = {
+    QUEUE_TYPE: _queue_type,
+    "x-expires": _at_most(MAX_TTL_MS, "value_too_large", _positive),
+    "x-message-ttl": _at_most(MAX_TTL_MS, "value_too_large"),
+    DEAD_LETTER_EXCHANGE: _short_string,
+    DEAD_LETTER_KEY: _short_string,
+    "x-dead-letter-strategy": _one_of(("at-most-once", "at-least-once"), "invalid_dlx_strategy"),
+    "x-max-length": _non_negative,
+    "x-max-length-bytes": _non_negative,
+    "x-max-in-memory-length": _non_negative,
+    "x-max-in-memory-bytes": _non_negative,
+    "x-max-priority": _at_most(MAX_PRIORITY, "max_value_exceeded"),
+    "x-overflow": _one_of(("drop-head", "reject-publish", "reject-publish-dlx"), "invalid_overflow"),
+    "x-queue-mode": _one_of(("default", "lazy"), "invalid_queue_mode"),
+    "x-queue-version": _queue_version,
+    "x-single-active-consumer": _boolean,
+    "x-delivery-limit": _integer,
+    "x-retry-attempts": _non_negative,
+    "x-retention-bytes": _non_negative,
+    "x-retention-ms": _non_negative,
+    "x-retry-backoff": _retry_backoff,
+    **DELAYED_RETRY_ARGUMENTS,
+    **TRAFFIC_CONTROL_ARGUMENTS,
+    "x-quorum-initial-group-size": _positive,
+    "x-queue-leader-locator": _one_of(
+        ("client-local", "balanced", "random", "least-leaders"), "invalid_queue_locator_arg"
+    ),
+    "x-queue-master-locator": _one_of(("client-local", "min-masters", "random"), "invalid_queue_locator_arg"),
+    "x-consumer-timeout": _non_negative,
+    **STREAM_ARGUMENTS,
+}
+"""All supported queue arguments and their validators. Unknown arguments are stored but ignored."""
+
+_ALLOWED_FOR_STREAMS = {QUEUE_TYPE, "x-max-length-bytes", "x-queue-leader-locator", *STREAM_ARGUMENTS}
+DEDUPLICATION_SETTINGS: Mapping[str, Validator] = {
+    "x-message-deduplication": _boolean,
+    "x-cache-size": _positive,
+    "x-cache-ttl": _positive,
+}
+"""Deduplication policy keys. RabbitMQ's plugin includes the ``x-`` prefix in them."""
+CONSUMER_ARGUMENTS: Mapping[str, Validator] = {"x-priority": _integer, "x-consumer-timeout": _non_negative}
+
+
+def check_queue_arguments(description: str, arguments: Arguments) -> None:
+    """Validate a new queue's arguments. Raise ``AmqpError`` 406 for the first invalid one.
+
+    ``description`` names the queue in error texts (see ``errors.resource``).
+    """
+    _check(QUEUE_ARGUMENTS, description, arguments)
+    type_ = arguments.get(QUEUE_TYPE, "classic")
+    unsupported = set(QUEUE_ARGUMENTS) - _ALLOWED_FOR_STREAMS if type_ == STREAM else set(STREAM_ARGUMENTS)
+    for key in arguments:
+        if key in unsupported:
+            raise errors.precondition_failed(
+                f"invalid arg '{key}' for {description} of queue type rabbit_{type_}_queue"
+            )
+    if DEAD_LETTER_KEY in arguments and DEAD_LETTER_EXCHANGE not in arguments:
+        raise _invalid(DEAD_LETTER_KEY, description, "routing_key_but_no_dlx_defined")
+    if GROUP_HEADER in arguments and arguments.get("x-max-priority"):
+        raise _invalid(
+            GROUP_HEADER, description, "message groups are delivered in order; remove x-max-priority"
+        )
+
+
+def check_default_queue_type(setting: str, value: str) -> str:
+    """Return ``value`` if it is a queue type or empty. Otherwise raise ``ValueError``, naming the ``setting``."""
+    if value and value not in QUEUE_TYPES:
+        raise ValueError(f"{setting} must be one of {', '.join(QUEUE_TYPES)}, not {value!r}")
+    return value
+
+
+def check_consumer_arguments(description: str, arguments: Arguments) -> None:
+    """Validate a consumer's arguments. Raise ``AmqpError`` 406 for the first invalid one."""
+    _check(CONSUMER_ARGUMENTS, description, arguments)
+
+
+def _check(checks: Mapping[str, Validator], description: str, arguments: Arguments) -> None:
+    for key, check in checks.items():
+        if key in arguments:
+            problem = check(arguments[key])
+            if problem is not None:
+                raise _invalid(key, description, problem)
+
+
+def _invalid(key: str, description: str, problem: str) -> errors.AmqpError:
+    return errors.precondition_failed(f"invalid arg '{key}' for {description}: {problem}")

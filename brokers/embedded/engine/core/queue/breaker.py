@@ -1,0 +1,189 @@
+"""The two halves of a queue's circuit breaker: detecting that deliveries fail, and that they succeed again."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from brokers.embedded.engine.core.queue.entries import Run
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.core.queue.settings import BreakerRules
+
+MAX_AVOIDED_MESSAGES: Final = 256
+"""The number of failed probes that later probes skip. It bounds the work of choosing a probe."""
+MAX_POISON_MESSAGES: Final = 16
+"""The number of messages whose failures a breaker ignores after it has recovered despite them."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The outcomes that arrived in one event loop iteration."""
+
+    total: int = 0
+    failed: int = 0
+    positions: list[int] = field(default_factory=list)
+    """The failed messages, except those in ranges that are too long to consist of poison messages."""
+
+
+class FailureWindow:
+    """The outcomes of the latest deliveries, while the breaker is closed.
+
+    Nodes report acks and rejections in separate batches, so their order within an event loop iteration means
+    nothing. The window therefore gains and loses whole iterations, and may exceed its nominal size.
+
+    Args:
+        poison: The positions of messages that failed before other messages closed the breaker. If they fail
+            again, the cause is the message and not the consumer, so the failure is ignored.
+    """
+
+    def __init__(self, rules: BreakerRules, poison: Sequence[int] = ()) -> None:
+        self._rules = rules
+        self._poison = poison
+        self._rounds: deque[_Round] = deque()
+        self._current = _Round()
+        self._total = self._failed = 0
+        self._failures_by_position: Counter[int] = Counter()
+
+    def record(self, runs: Iterable[Run], *, is_success: bool) -> None:
+        current = self._current
+        for first, end in runs:
+            count = end - first
+            if not is_success:
+                if count <= MAX_POISON_MESSAGES:
+                    positions = [position for position in range(first, end) if position not in self._poison]
+                    current.positions += positions
+                    count = len(positions)
+                current.failed += count
+            current.total += count
+
+    def record_abandoned(self, held: IntervalSet, *, is_failure: bool) -> None:
+        """Count a consumer that left as one failure, because it never processed most of what it prefetched."""
+        if is_failure and held:
+            first, _ = next(held.runs())
+            self.record([(first, first + 1)], is_success=False)
+
+    def should_open(self) -> bool:
+        """Add the outcomes recorded since the last call, and return whether too many deliveries have failed."""
+        latest, rules = self._current, self._rules
+        if not latest.total:
+            return False
+        self._current = _Round()
+        self._rounds.append(latest)
+        self._total += latest.total
+        self._failed += latest.failed
+        self._failures_by_position.update(latest.positions)
+        while self._total - self._rounds[0].total >= rules.window:
+            self._drop(self._rounds.popleft())
+        if self._failed * 100 <= rules.threshold * self._total:
+            return False
+        failed, total = self._sample()
+        return failed > 1 and total >= rules.min_deliveries and failed * 100 > rules.threshold * total
+
+    def _drop(self, oldest: _Round) -> None:
+        self._total -= oldest.total
+        self._failed -= oldest.failed
+        for position in oldest.positions:
+            self._failures_by_position[position] -= 1
+            if not self._failures_by_position[position]:
+                del self._failures_by_position[position]
+
+    def _sample(self) -> tuple[int, int]:
+        """Return (failed, total). The message that failed most often counts once, as it may be a poison message."""
+        repeats = max(self._failures_by_position.values(), default=1) - 1
+        return self._failed - repeats, self._total - repeats
+
+    @property
+    def suspects(self) -> list[int]:
+        """The positions of the messages that may be poison, the most likely first."""
+        frequent = self._failures_by_position.most_common(MAX_POISON_MESSAGES)
+        return [*(position for position, count in frequent if count > 1), *self._poison]
+
+    @property
+    def failure_percent(self) -> int | None:
+        failed, total = self._sample()
+        return round(100 * failed / total) if total else None
+
+
+class Probes:
+    """Schedules and evaluates single deliveries, while the breaker is open. Times are in milliseconds."""
+
+    def __init__(
+        self, rules: BreakerRules, failed_count: int, now: int, suspects: Sequence[int] = ()
+    ) -> None:
+        self._rules = rules
+        self._suspects = suspects
+        self.failed_count = failed_count
+        self.in_flight: set[int] = set()
+        self.avoided: dict[int, None] = {}
+        """The positions of failed probes, oldest first. Other messages are tried before these are tried again."""
+        self._failed_since_success: set[int] | None = None
+        """The first two messages that have failed since the last success. None until a probe succeeds."""
+        self._backoff_step = failed_count
+        self._score = 0
+        self._next_delay_ms: int | None = self._backoff_ms
+        """Set by an outcome, until ``advance`` supplies the time."""
+        self.next_at = now
+        self.advance(now)
+
+    @property
+    def _backoff_ms(self) -> int:
+        return self._rules.backoff[min(self._backoff_step, len(self._rules.backoff) - 1)]
+
+    @property
+    def has_recovered(self) -> bool:
+        return self._score >= self._rules.probes
+
+    @property
+    def is_consumer_healthy(self) -> bool:
+        """True if a probe has succeeded, and at most one message, which may be poison, has failed since."""
+        return self._failed_since_success is not None and len(self._failed_since_success) <= 1
+
+    @property
+    def poison(self) -> list[int]:
+        """The positions of the messages that are most likely poison, given that the consumer has recovered."""
+        return list(dict.fromkeys([*reversed(self.avoided), *self._suspects]))[:MAX_POISON_MESSAGES]
+
+    def advance(self, now: int) -> None:
+        """Schedule the next probe if an outcome has arrived."""
+        if self._next_delay_ms is not None:
+            self.next_at, self._next_delay_ms = now + self._next_delay_ms, None
+
+    def record_sent(self, position: int, now: int) -> None:
+        self.in_flight.add(position)
+        # A consumer that hangs, or that acknowledges only full batches, must not stop the probing.
+        self.next_at = now + max(self._rules.backoff)
+
+    def record(self, runs: Sequence[Run], *, is_success: bool) -> None:
+        """Record settled messages. Those that were delivered before the breaker opened do not count."""
+        for position in sorted(self.in_flight):
+            if any(first <= position < end for first, end in runs):
+                self._record_probe(position, is_success)
+
+    def record_abandoned(self, held: IntervalSet, *, is_failure: bool) -> None:
+        """Record returned messages. Unless ``is_failure``, a probe among them is replaced at once."""
+        for position in sorted(self.in_flight):
+            if position in held:
+                self._record_probe(position, False if is_failure else None)
+
+    def _record_probe(self, position: int, is_success: bool | None) -> None:
+        self.in_flight.remove(position)
+        self._next_delay_ms = 0
+        if is_success is None:
+            return
+        if is_success:
+            self._failed_since_success = set()
+            self._score += 1
+            self._backoff_step = 0
+            return
+        # One poison message among good ones delays the recovery, but does not restart it.
+        self._score = max(0, self._score - 1)
+        if self._failed_since_success is not None and self.is_consumer_healthy:
+            self._failed_since_success.add(position)
+        self.failed_count += 1
+        self._backoff_step += 1
+        self._next_delay_ms = self._backoff_ms
+        self.avoided[position] = None
+        if len(self.avoided) > MAX_AVOIDED_MESSAGES:
+            del self.avoided[next(iter(self.avoided))]

@@ -1,0 +1,567 @@
+"""The assignment of messages to consumers, held only in the queue leader's memory.
+
+Each new leader rebuilds it from the replicated state and from the unacked messages that consumers' nodes
+report.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from brokers.embedded.engine.core.queue.consumers import ConsumerKey, Consumers, ConsumerState
+from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
+from brokers.embedded.engine.core.queue.groups import GroupScheduler
+from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
+from brokers.embedded.engine.core.queue.journal import Recipient
+from brokers.embedded.engine.core.queue.ready import ReadyMessages, ReadyRun
+from brokers.embedded.engine.core.queue.state import QueueState
+
+MAX_EXPIRED_RUNS = 64
+"""Stop dispatching for the current event loop iteration after this many ranges of expired messages."""
+MAX_CHUNK_MESSAGES = 64
+"""Maximum number of consecutive messages for one consumer while other consumers are waiting."""
+
+
+class Assignment(NamedTuple):
+    """The messages at positions [first, end), assigned to a consumer."""
+
+    consumer: ConsumerState
+    first: int
+    end: int
+    redelivered: bool
+
+
+class UnreadyBytes:
+    """Tracks the body size of messages that are in the queue but not ready.
+
+    ``get_body_sizes(first, end)`` returns the size of each message in that range of positions.
+    """
+
+    def __init__(self, get_body_sizes: Callable[[int, int], list[int]]) -> None:
+        self.total = 0
+        self.get_body_sizes = get_body_sizes
+        self._sizes: dict[int, int] = {}
+        self.overestimate = 0
+        """The bytes in ``QueueState.bytes`` that belong to no message. Removals of exact sizes do not change it."""
+        self.uncounted: IntervalSet | None = None
+        """The messages that a recount of the ready bytes has yet to read. None if no recount has started."""
+        self._unexplained = 0
+
+    def start_recount(self, ready: IntervalSet, estimate: int) -> None:
+        """Start comparing ``estimate`` with the real size of the ``ready`` messages."""
+        self.uncounted, self._unexplained = ready, estimate
+        self.overestimate = 0 if ready else estimate
+
+    def recount(self, first: int, sizes: list[int]) -> None:
+        """Report the sizes of the messages from position ``first`` on to the recount in progress."""
+        if self.uncounted:
+            for low, high in self.uncounted.remove(first, first + len(sizes)):
+                self._unexplained -= sum(sizes[low - first : high - first])
+            if not self.uncounted:
+                self.overestimate = max(0, self._unexplained)
+
+    def discard_recount(self) -> None:
+        self.uncounted, self.overestimate = None, 0
+
+    def add(self, first: int, end: int) -> None:
+        """Count the messages at positions [first, end) as not ready."""
+        if all(position in self._sizes for position in range(first, end)):
+            return
+        sizes = self.get_body_sizes(first, end)
+        self.recount(first, sizes)  # The messages may leave the log before the recount reaches them.
+        for position, size in enumerate(sizes, first):
+            if position not in self._sizes:
+                self._sizes[position] = size
+                self.total += size
+
+    def add_purged(self, first: int, body_bytes: int) -> None:
+        """Account for a purge of ``body_bytes`` from position ``first`` on, without reading the messages."""
+        self._sizes[first] = self._sizes.get(first, 0) + body_bytes
+        self.total += body_bytes
+        self.discard_recount()  # A long purge also removes messages that are requeued in the meantime.
+
+    def remove(self, first: int, end: int) -> None:
+        """Stop counting the messages at positions [first, end), which are ready again."""
+        self.total -= self._pop(first, end)
+
+    def settle(self, ranges: Iterable[Run]) -> int:
+        """Return the body size of messages that are about to be removed. They stay in ``total`` until ``drop``."""
+        return sum(self._pop(first, end) for first, end in ranges)
+
+    def _pop(self, first: int, end: int) -> int:
+        sizes = self._sizes
+        positions = range(first, end)
+        candidates = (
+            positions
+            if len(positions) <= len(sizes)
+            else [position for position in sizes if position in positions]
+        )
+        return sum(sizes.pop(position, 0) for position in candidates)
+
+    def drop(self, body_bytes: int) -> None:
+        """Subtract ``body_bytes`` for messages that have left the queue."""
+        self.total = max(0, self.total - max(0, body_bytes))
+
+
+class Dispatcher:
+    """Dispatches a queue's messages in order, round-robin, within each consumer's credit.
+
+    Invariant: an unsettled message is either ready or in exactly one of ``held``, ``parked``, ``settling``
+    and the state's ``dying``.
+    """
+
+    def __init__(self, state: QueueState) -> None:
+        self.state = state
+        self.attached: dict[ConsumerKey, ConsumerState] = {}
+        self.consumers = Consumers()
+        """The attached consumers that may receive deliveries."""
+        self.held = IntervalSet()
+        """Positions of the messages that are delivered and still unacked."""
+        self.parked = IntervalSet()
+        """Positions of messages that are withheld until a retry is due or their delivery count is committed."""
+        self.bound_for_back = IntervalSet()
+        """Positions of the parked messages that ``unpark`` places behind the ready messages."""
+        self.settling = IntervalSet()
+        """Positions of messages whose removal or dead-lettering is proposed but not yet committed."""
+        self.check_expiry: Callable[[int, int], tuple[int, bool]] | None = None
+        """Given message positions [first, end), return where their expiry status changes, and the first status."""
+        self.expired: list[Run] = []
+        """Position ranges of messages that were found to be expired. The caller must remove them."""
+        self.unready: UnreadyBytes | None = None
+        """The size of the messages that are not ready. Tracked only if the queue has a limit in bytes."""
+        self.is_out_of_time: Callable[[], bool] = lambda: False
+        """Return whether the queue's share of this event loop iteration is used up.
+
+        Checked after each step of unpredictable cost.
+        """
+        self.is_gated = False
+        """True while the dispatch gate restricts deliveries, so that consumers may not use their credit."""
+        self.groups: GroupScheduler | None = None
+        """Selects the messages to deliver if the queue has a group header."""
+        self._ready = ReadyMessages(state)
+        for first, end in to_runs(sorted(state.dying)):
+            self._ready.remove(first, end)
+
+    def group_by(self, header: str | None, read: Callable[[int], EntryMessages]) -> None:
+        """Deliver by the message groups in ``header`` from now on, or without groups if it is None."""
+        self.state.group_by(header)
+        index = self.state.groups
+        if index is None:
+            self.groups = None
+        elif self.groups is None or self.groups.index is not index:
+            self._ready.expect_sparse_removals()
+            self.groups = GroupScheduler(self.state, index, read, self.held, (self.parked, self.settling))
+
+    @property
+    def is_searching(self) -> bool:
+        """True if the search for a deliverable message continues in the next event loop iteration."""
+        return self.groups is not None and self.groups.is_behind
+
+    @property
+    def has_blocked_groups(self) -> bool:
+        """True if ready messages may be waiting for an earlier message of their group."""
+        return self.groups is not None and self.groups.has_waiting and self.ready > 0
+
+    @property
+    def ready(self) -> int:
+        """The number of messages ready for delivery."""
+        state = self.state
+        return state.messages - self.held.size - self.settling.size - self.parked.size - len(state.dying)
+
+    @property
+    def ready_bytes(self) -> int:
+        """The body size of the ready messages. It can be too high until ``recount_ready_bytes`` has finished."""
+        unready = self.unready
+        return max(0, self.state.bytes - (unready.total + unready.overestimate if unready is not None else 0))
+
+    def recount_ready_bytes(self) -> bool:
+        """Correct ``ready_bytes`` by reading the ready messages once. Return whether that has finished.
+
+        A queue without a byte limit only estimates its size, and the error remains until the queue is empty.
+        """
+        state, unready = self.state, self.unready
+        if unready is None:
+            return True
+        if unready.uncounted is None:
+            ready = IntervalSet(0, state.settled.gaps(0, state.next_position))
+            for runs in (self.held.runs(), self.parked.runs(), self.settling.runs(), to_runs(state.dying)):
+                for run in runs:
+                    ready.remove(*run)
+            unready.start_recount(ready, self.ready_bytes)
+        while unready.uncounted:
+            first, end = next(unready.uncounted.runs())
+            _, base, size = state.locate(first)
+            unready.recount(first, unready.get_body_sizes(first, min(end, base + size)))
+            if self.is_out_of_time():
+                break
+        return not unready.uncounted
+
+    @property
+    def unavailable(self) -> int:
+        """The number of messages that wait for a retry, for a delivery count to commit, or to be dead-lettered."""
+        return len(self.parked) + len(self.state.dying)
+
+    @property
+    def cursor(self) -> int:
+        """The message position that the delivery bound (watermark) must exceed for delivery to continue."""
+        if self.groups is not None:
+            run = self.groups.next()
+            return max(self.groups.requested_end, 0 if run is None else run[0])
+        if self.state.priorities is not None and not self.state.priorities.is_empty:
+            return self.state.next_position
+        next_run = self._ready.next(self.state.next_position)
+        return max(self._ready.sent, next_run.first if next_run is not None else 0)
+
+    def find_holder(self, position: int) -> Recipient | None:
+        """Return the consumer that holds the message at ``position``, or None."""
+        if position not in self.held:
+            return None
+        return next(
+            (consumer.recipient for consumer in self.attached.values() if position in consumer.unsettled),
+            None,
+        )
+
+    def mark_previous_deliveries(self) -> None:
+        """Mark all deliverable messages as possibly delivered, because this node already led in this term."""
+        self._ready.mark_sent(min(self.state.watermark, self.state.next_position))
+
+    def on_enqueued(self, base: int) -> None:
+        """Prepare to deliver the batch that was just applied at position ``base``."""
+        self._ready.update_lanes(base)
+
+    def attach(self, consumer: ConsumerState, outstanding: Iterable[Run] = ()) -> list[Run]:
+        """Attach or reattach a consumer that holds ``outstanding`` from an earlier leader (see ``claim``).
+
+        Positions that it held before and does not claim remain in ``consumer.previously_held``, and the
+        caller must release them.
+        """
+        previous = self.remove_consumer(consumer.key)
+        if previous is not None:
+            consumer.previously_held = previous.unsettled
+            for run in previous.previously_held.runs():
+                consumer.previously_held.add(*run)
+        self.attached[consumer.key] = consumer
+        if not consumer.is_stopped:
+            self.consumers.add(consumer)
+        return self.claim(consumer, outstanding)
+
+    def claim(self, consumer: ConsumerState, outstanding: Iterable[Run]) -> list[Run]:
+        """Record the unacked messages (``outstanding``) that a newly attached consumer reports.
+
+        Return the position ranges that it did not hold before.
+        """
+        claimed_count = 0
+        count_before = len(consumer.unsettled)
+        gained: list[Run] = []
+        for first, end in outstanding:
+            claimed_count += end - first
+            retained = consumer.previously_held.remove(first, end)
+            if retained != [(first, end)]:
+                gained += self._withdraw(first, end)
+            for run in retained:
+                consumer.unsettled.add(*run)
+        for run in gained:
+            consumer.unsettled.add(*run)
+            self.held.add(*run)
+            if self.groups is not None:
+                self.groups.on_claimed(*run)
+        consumer.stale_unacked += claimed_count - (len(consumer.unsettled) - count_before)
+        if consumer.unsettled:
+            self.consumers.record_resumed(consumer)
+        return gained
+
+    def remove_consumer(self, key: ConsumerKey) -> ConsumerState | None:
+        """Remove a consumer and return it. Its messages stay held until the caller releases them."""
+        consumer = self.attached.pop(key, None)
+        if consumer is not None:
+            self.consumers.remove(consumer)
+        return consumer
+
+    def detach(self, key: ConsumerKey) -> None:
+        """Remove a consumer and requeue its unacked messages."""
+        consumer = self.remove_consumer(key)
+        if consumer is not None:
+            self.release(consumer.unsettled.runs())
+
+    def stop(self, key: ConsumerKey) -> None:
+        """Stop delivering to a consumer. It retains its unacked messages."""
+        consumer = self.attached.get(key)
+        if consumer is not None:
+            consumer.is_stopped = True
+            self.consumers.remove(consumer)
+
+    def grant(self, consumer: ConsumerState, messages: int, size: int = 0) -> None:
+        """Give a consumer credit for ``messages`` more messages and ``size`` more bytes."""
+        consumer.credit += messages
+        consumer.byte_credit += size
+        self.consumers.update_credit(consumer)
+
+    def settle(self, key: ConsumerKey | None, ranges: Iterable[Run], *, allow_late: bool = True) -> list[Run]:
+        """Start removing the messages that a consumer acked or rejected. Return the newly affected position ranges.
+
+        With ``allow_late``, this also settles a message that was requeued because its consumer was presumed
+        dead, even if another consumer holds it now. In a queue with message groups, that consumer must settle it,
+        because it would otherwise still be working on it when the group's next message is delivered.
+        """
+        consumer = self.attached.get(key) if key is not None else None
+        settled: list[Run] = []
+        for first, end in ranges:
+            owned = consumer.unsettled.remove(first, end) if consumer is not None else []
+            accepted = [(first, end)] if allow_late else owned
+            if self.groups is not None and key is not None and allow_late and owned != accepted:
+                reported = consumer.previously_held.remove(first, end) if consumer is not None else []
+                accepted = sorted([*self.held.gaps(first, end), *owned, *reported])
+            for low, high in accepted:
+                removed = self.held.remove(low, high)
+                if removed != [(low, high)]:
+                    removed = sorted(removed + self._withdraw(low, high))
+                settled += removed
+        for run in settled:
+            self.settling.add(*run)
+        return settled
+
+    def _withdraw(self, first: int, end: int) -> list[Run]:
+        """Take the ready or withheld (parked) messages in [first, end) out of delivery, and return them."""
+        removed = self._ready.remove(first, end)
+        if self.unready is not None:
+            for run in removed:
+                self.unready.add(*run)
+        if self.groups is not None:
+            self.groups.on_taken(first, end)
+        self.bound_for_back.remove(first, end)
+        return removed + self.parked.remove(first, end)
+
+    def on_committed(self, ranges: Iterable[Run], body_bytes: int = 0) -> None:
+        """Record the committed removal or dead-lettering of ``ranges`` of messages, ``body_bytes`` in total."""
+        for run in ranges:
+            self.settling.remove(*run)
+            self._ready.on_committed(*run)
+            if self.groups is not None:
+                self.groups.on_removed(*run)
+        if self.unready is not None:
+            self.unready.drop(body_bytes)
+            if not self.state.messages:
+                self.unready.start_recount(IntervalSet(), 0)
+            elif body_bytes < 0:  # The removal was proposed before the queue had a byte limit.
+                self.unready.discard_recount()
+
+    def park(self, ranges: Iterable[Run]) -> None:
+        """Withhold the just rejected or ready messages in ``ranges`` from delivery until ``unpark``."""
+        for run in ranges:
+            for subrun in self.settling.remove(*run) or self._withdraw(*run):
+                self.parked.add(*subrun)
+                self._ready.seen.add(*subrun)
+
+    def unpark(self, ranges: Iterable[Run]) -> None:
+        """Make the messages in ``ranges`` that ``park`` withheld ready for delivery again."""
+        for run in ranges:
+            for first, end in self.bound_for_back.remove(*run):
+                self.parked.remove(first, end)
+                self._make_ready(first, end, to_back=True)
+            for subrun in self.parked.remove(*run):
+                self._make_ready(*subrun)
+
+    def requeue(self, key: ConsumerKey, ranges: Iterable[Run], park: bool = False) -> list[Run]:
+        """Requeue the messages that a consumer returns, or withhold them (``park``).
+
+        Return the ranges that it held.
+        """
+        consumer = self.attached.get(key)
+        if consumer is None:
+            return []
+        return self.release([subrun for run in ranges for subrun in consumer.unsettled.remove(*run)], park)
+
+    def release(self, ranges: Iterable[Run], park: bool = False, *, seen: bool = True) -> list[Run]:
+        """Make unacked messages ready again, or withhold them (``park``). Return the ranges that were unacked.
+
+        If ``seen`` is false, the client never received them, so they are not marked as redelivered.
+        """
+        released = [subrun for run in ranges for subrun in self.held.remove(*run)]
+        for run in released:
+            if seen:
+                self._ready.seen.add(*run)
+            if park:
+                self.parked.add(*run)
+            else:
+                self._make_ready(*run)
+        return released
+
+    def _make_ready(self, first: int, end: int, *, to_back: bool = False) -> None:
+        if self.unready is not None:
+            self.unready.remove(first, end)
+        if self.groups is not None:
+            self._ready.add(first, end)
+            self.groups.on_returned(first, end, to_back)
+        elif to_back:
+            self._ready.add_to_back(first, end)
+        else:
+            self._ready.add(first, end)
+
+    def ready_bytes_below(self, end: int) -> int:
+        """Return ``ready_bytes`` without the messages from position ``end`` on. Reads those messages."""
+        if self.unready is None:
+            return self.ready_bytes
+        state = self.state
+        unready = (self.held, self.parked, self.settling, state.dying)
+        newer = sum(
+            size
+            for first, stop in state.settled.gaps(end, state.next_position)
+            for position, size in enumerate(self.unready.get_body_sizes(first, stop), first)
+            if not any(position in positions for positions in unready)
+        )
+        return max(0, self.ready_bytes - newer)
+
+    def drop_next(self, end: int) -> Run | None:
+        """Take the next ready messages below position ``end`` for removal, expired or not, or return None."""
+        ready_run = self._ready.next(end)
+        if ready_run is None:
+            return None
+        self.settling.add(ready_run.first, ready_run.end)
+        self._ready.take(ready_run)
+        if self.groups is not None:
+            self.groups.on_taken(ready_run.first, ready_run.end)
+        return ready_run.first, ready_run.end
+
+    @property
+    def usable_credit(self) -> int:
+        """An upper bound for the number of new messages that would be delivered at once."""
+        return 0 if self.is_gated or self.has_blocked_groups else self.consumers.total_credit
+
+    def count_deliverable(self, count: int, size: int) -> int:
+        """Return a lower bound for how many of ``count`` messages (``size`` bytes) would be delivered at once."""
+        # Any message may belong to a group that is busy.
+        return 0 if self.is_gated or self.groups is not None else self.consumers.credit_for(count, size)
+
+    def has_demand(self) -> bool:
+        """Return whether any consumer has credit."""
+        return self.consumers.next() is not None
+
+    def is_blocked_by_watermark(self) -> bool:
+        """Return whether the next ready message waits only for the delivery bound (watermark) to advance."""
+        state = self.state
+        if state.watermark >= state.next_position:
+            return False
+        select = self._ready.next if self.groups is None else self._next_by_group
+        ready_run = select(state.next_position)
+        return ready_run is not None and ready_run.first >= state.watermark
+
+    def may_have_more(self) -> bool:
+        """Return whether a ``take`` that found no message may find one in a later event loop iteration."""
+        # Unexpired messages may follow the expired ones.
+        return bool(self.expired) or self.is_blocked_by_watermark() or self.is_searching
+
+    def _next_by_group(self, ceiling: int) -> ReadyRun | None:
+        if self.groups is None or (run := self.groups.next()) is None:
+            return None
+        if run[0] >= ceiling:
+            # A probe skips deliverable messages, so record this position for ``cursor``.
+            self.groups.requested_end = max(self.groups.requested_end, run[0] + 1)
+            return None
+        return ReadyRun(None, run[0], *self._ready.split_at_redelivery(run[0], min(run[1], ceiling)))
+
+    def _next(self, limit: int, ceiling: int, select: Callable[[int], ReadyRun | None]) -> ReadyRun | None:
+        """Return the next range of unexpired messages from ``select``, and add expired ones to ``expired``."""
+        while len(self.expired) < MAX_EXPIRED_RUNS:
+            ready_run = select(ceiling)
+            if ready_run is None:
+                return None
+            lane, first, end, redelivered = ready_run
+            if end - first <= limit and self.check_expiry is None:
+                return ready_run
+            end = min(end, first + limit)
+            is_expired = False
+            if self.check_expiry is not None:
+                end, is_expired = self.check_expiry(first, end)
+            ready_run = ReadyRun(lane, first, end, redelivered)
+            if not is_expired:
+                return ready_run
+            self.expired.append(self._drop(ready_run))
+            if self.is_out_of_time():
+                break
+        return None
+
+    def _take(self, ready_run: ReadyRun) -> Run:
+        self._ready.take(ready_run)
+        if self.groups is not None:
+            self.groups.on_taken(ready_run.first, ready_run.end)
+        if self.unready is not None:
+            self.unready.add(ready_run.first, ready_run.end)
+        return ready_run.first, ready_run.end
+
+    def _drop(self, ready_run: ReadyRun) -> Run:
+        self.settling.add(ready_run.first, ready_run.end)
+        return self._take(ready_run)
+
+    def take(self, limit: int) -> tuple[int, int, bool] | None:
+        """Take at most ``limit`` consecutive deliverable messages. Return (first, end, redelivered) or None."""
+        state = self.state
+        ceiling = min(state.next_position, state.watermark)
+        if self.groups is not None:
+            ready_run = self._next(limit, ceiling, self._next_by_group)
+            if ready_run is not None and ready_run.end > self.groups.requested_end:
+                self.groups.requested_end = ready_run.end
+        elif not self._ready.is_fifo and self.is_blocked_by_watermark():
+            return None  # Messages below the watermark must not overtake the one whose turn it is.
+        else:
+            ready_run = self._next(limit, ceiling, self._ready.next)
+        return None if ready_run is None else (*self._take(ready_run), ready_run.redelivered)
+
+    def head(self) -> int | None:
+        """Return the position of the next ready message, after moving earlier expired ones to ``expired``."""
+        ready_run = self._next(1, self.state.next_position, self._ready.next)
+        return None if ready_run is None else ready_run.first
+
+    def oldest_of_tiers(self) -> int | None:
+        """Like ``head``, but for the older of a quorum queue's two priorities. None for other queues."""
+        ready_run = self._next(1, self.state.next_position, self._ready.oldest_of_tiers)
+        return None if ready_run is None else ready_run.first
+
+    def drop_head(self, count: int) -> list[Run]:
+        """Take the next ``count`` ready messages, which the caller must remove."""
+        dropped: list[Run] = []
+        while (
+            count > 0
+            and (ready_run := self._next(count, self.state.next_position, self._ready.next)) is not None
+        ):
+            dropped.append(self._drop(ready_run))
+            count -= ready_run.end - ready_run.first
+            if self.is_out_of_time():
+                break
+        return dropped
+
+    def assign_one(self, consumer: ConsumerState) -> Assignment | None:
+        """Assign one message for a basic.get. Return None if no message is ready."""
+        run = self.take(1)
+        return None if run is None else self._assign(consumer, run)
+
+    def assign(self, budget: int = 1 << 62) -> Iterator[Assignment]:
+        """Assign ready messages round-robin until the messages, the credit or ``budget`` run out."""
+        while budget > 0 and (candidate := self.consumers.next()) is not None:
+            consumer, peer_count = candidate
+            chunk = consumer.credit
+            if peer_count > 1 and chunk > 1:
+                ready = self.ready
+                chunk = (
+                    min(MAX_CHUNK_MESSAGES, ready // (4 * peer_count)) if ready > MAX_CHUNK_MESSAGES else 1
+                )
+            run = self.take(min(max(1, chunk), consumer.credit, budget))
+            if run is None:
+                return
+            budget -= run[1] - run[0]
+            assignment = self._assign(consumer, run)
+            self.consumers.record_served(consumer)
+            yield assignment
+
+    def cancel_assignment(self, assignment: Assignment, first: int) -> None:
+        """Cancel the unsent part of an assignment from position ``first`` onward, and refund its credit."""
+        consumer, end = assignment.consumer, assignment.end
+        self.release(consumer.unsettled.remove(first, end), seen=False)
+        self.grant(consumer, end - first)
+
+    def _assign(self, consumer: ConsumerState, run: tuple[int, int, bool]) -> Assignment:
+        first, end, redelivered = run
+        consumer.credit -= end - first
+        consumer.unsettled.add(first, end)
+        self.held.add(first, end)
+        return Assignment(consumer, first, end, redelivered or (first in self.state.counts))

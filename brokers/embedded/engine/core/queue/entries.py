@@ -1,0 +1,440 @@
+"""Encoding of the entries in a queue's replicated log, and of the messages in them.
+
+``docs/broker.md`` specifies the layout. A publish entry holds a whole batch, which amortizes consensus and
+disk costs. A table of end offsets gives random access to its messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
+from io import SEEK_END, BytesIO
+from itertools import chain
+from struct import Struct, pack, unpack_from
+from typing import NamedTuple, cast
+from zlib import crc32
+
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
+
+PUBLISH, SETTLE, RETURN, WATERMARK, DEAD, RETRY, JOURNAL, MOVE, CLOSE, KEYED, DELAYED_RETURN = range(1, 12)
+LOST = 0
+"""A tombstone: disk damage has destroyed the entry (see ``salvage``)."""
+GATE = 12
+"""See ``gate_record``."""
+PUBLISH_KINDS = (PUBLISH, KEYED)
+"""The entry kinds that publish messages."""
+BULK_KINDS = (*PUBLISH_KINDS, MOVE, JOURNAL)
+"""The entry kinds that hold messages or their traces. A state can be computed from their heads alone."""
+
+_stamp = Struct(">BQI")
+_batch = Struct(">QQIHI")
+_publish_head = Struct(">xQIQQIHI")
+"""``_stamp`` without the entry kind, and ``_batch``."""
+_settle = Struct(">BBqI")
+_return = Struct(">BiQI")
+_retry_delay = Struct(">QQ")
+_dead = Struct(">BBQI")
+_retry = Struct(">BQI")
+_watermark = Struct(">BQ")
+_message = Struct(">HI")
+_key = Struct(">I16sQQQ")
+_count = Struct(">I")
+_identity = Struct(">QQB")
+
+MESSAGE_PREFIX = _message.size
+MAX_DELIVERY_LIMIT = 2**31 - 1
+"""The highest delivery limit that an entry can encode."""
+MESSAGE_OVERHEAD_BYTES = 64
+"""The approximate size of a message excluding its body."""
+ZERO_COPY_BYTES = 1 << 20
+"""Data larger than this is passed as a memoryview, because copying it would be too slow."""
+BATCH_OFFSET = _stamp.size
+TABLE_OFFSET = _stamp.size + _batch.size
+HIGH_PRIORITY_FLAG = 0x0002
+"""Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
+
+
+class EntryLost(LookupError):
+    """The entry at a log index is a tombstone. Its messages were settled."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__(f"the settled messages in log entry {index} were lost to disk damage")
+
+
+class SettleOutcome(IntEnum):
+    """The reason why messages left the queue."""
+
+    ACK = 0
+    REJECT = 1
+    PURGE = 2
+    EXPIRE = 3
+    DROP = 4
+    LIMIT = 5
+
+
+Run = tuple[int, int]
+"""A half-open range [first, end) of consecutive message positions (sequence numbers) in a queue."""
+
+
+class PublishHead(NamedTuple):
+    """The fixed-size header of a publish entry. ``stamp`` is its creation time in Unix milliseconds.
+
+    The first ``accepted`` of the ``size`` messages were enqueued, and the rest were rejected. ``flags`` is
+    the union of the messages' first eight property flags (through ``expiration``). ``body_bytes`` is their
+    total body size.
+    """
+
+    stamp: int
+    accepted: int
+    origin: int
+    serial: int
+    size: int
+    flags: int
+    body_bytes: int
+
+
+class RetryDelay(NamedTuple):
+    """The linear backoff of RabbitMQ 4.3's delayed retry."""
+
+    min_ms: int
+    max_ms: int
+
+    def for_count(self, delivery_count: int) -> int:
+        """Return the delay in milliseconds for a message that was requeued ``delivery_count`` times."""
+        return min(self.min_ms * delivery_count, self.max_ms)
+
+
+class DeduplicationKey(NamedTuple):
+    """The deduplication key of the message at ``batch_index``, which is dropped if ``digest`` is known.
+
+    For the other fields, see ``deduplication.DeduplicationRule``.
+    """
+
+    batch_index: int
+    digest: bytes
+    scope: int
+    size: int
+    ttl: int
+
+
+def message_prefix(route: bytes, header: bytes) -> bytes:
+    """Return the length prefix that precedes a message's route, header and body in a batch."""
+    return _message.pack(len(route), len(header))
+
+
+def encode_batch(
+    origin: int, serial: int, ends: Sequence[int], parts: Sequence[bytes], flags: int = 0, body_bytes: int = 0
+) -> bytes:
+    """Encode a batch of published messages to send to the queue leader. ``parts`` holds the message bytes in order.
+
+    The layout equals that of a publish entry without the timestamp. For ``flags`` and ``body_bytes``, see
+    ``PublishHead``.
+    """
+    count = len(ends)
+    head = _stamp.pack(PUBLISH, 0, count) + _batch.pack(origin, serial, count, flags, body_bytes)
+    return b"".join((head, pack(f">{count}I", *ends), *parts))
+
+
+def encode_publish(
+    stamp: int,
+    batch: bytes,
+    accepted: int | None = None,
+    keys: Sequence[DeduplicationKey] = (),
+    has_high_priority: bool = False,
+) -> bytes:
+    """Convert a batch to a publish entry with the timestamp ``stamp`` (ms).
+
+    ``accepted`` is the number of messages that fit in the queue, or None for all. Deduplication ``keys`` are
+    appended after the messages. The batch is not copied if the caller holds no other reference to it.
+    """
+    if accepted is None:
+        accepted = batch_identity(batch)[2]
+    head = _stamp.pack(KEYED if keys else PUBLISH, stamp, accepted)
+    if has_high_priority:
+        origin, serial, count, flags, body_bytes = _batch.unpack_from(batch, BATCH_OFFSET)
+        head += _batch.pack(origin, serial, count, flags | HIGH_PRIORITY_FLAG, body_bytes)
+    entry = BytesIO(batch)
+    del batch
+    entry.write(head)
+    if keys:
+        entry.seek(0, SEEK_END)
+        entry.writelines([_key.pack(*key) for key in keys])
+        entry.write(_count.pack(len(keys)))
+    return entry.getvalue()
+
+
+def decode_keys(payload: bytes) -> Iterator[DeduplicationKey]:
+    """Return the deduplication keys that are stored in a publish entry of kind ``KEYED``."""
+    end = len(payload) - _count.size
+    start = end - _key.size * _count.unpack_from(payload, end)[0]
+    return map(DeduplicationKey._make, _key.iter_unpack(memoryview(payload)[start:end]))
+
+
+def strip_messages(payload: bytes) -> bytes:
+    """Return the *head* of an entry in ``BULK_KINDS``: its fixed-size header and its deduplication keys."""
+    if payload[0] != KEYED:
+        return payload[:TABLE_OFFSET]
+    end = len(payload) - _count.size
+    return payload[:TABLE_OFFSET] + payload[end - _key.size * _count.unpack_from(payload, end)[0] :]
+
+
+def batch_identity(batch: bytes) -> tuple[int, int, int]:
+    """Return (sender ID, batch sequence number, message count) of a batch of published messages."""
+    origin, serial, count, _, _ = _batch.unpack_from(batch, BATCH_OFFSET)
+    return origin, serial, count
+
+
+def batch_flags(batch: bytes) -> int:
+    """Return the union of the property flags of a batch's messages (see ``PublishHead``)."""
+    flags: int = _batch.unpack_from(batch, BATCH_OFFSET)[3]
+    return flags
+
+
+def renumber_batch(batch: bytes, origin: int, serial: int) -> bytes:
+    """Return a copy of the batch with a different sender ID (``origin``) and sequence number (``serial``)."""
+    identity = _batch.pack(origin, serial, *_batch.unpack_from(batch, BATCH_OFFSET)[2:])
+    return batch[:BATCH_OFFSET] + identity + batch[TABLE_OFFSET:]
+
+
+def publish_head(payload: bytes) -> PublishHead:
+    """Decode the header of a publish entry."""
+    return PublishHead(*_publish_head.unpack_from(payload))
+
+
+class EntryMessages:
+    """Reads the messages in a log entry written by a publish or by compaction, including rejected messages."""
+
+    __slots__ = ("count", "ends", "flags", "payload", "stamp", "start")
+
+    def __init__(self, payload: bytes) -> None:
+        self.payload = payload
+        head: tuple[int, ...] = _publish_head.unpack_from(payload)
+        self.stamp, _, _, _, self.count, self.flags, _ = head
+        self.ends: tuple[int, ...] = unpack_from(f">{self.count}I", payload, TABLE_OFFSET)
+        self.start = TABLE_OFFSET + 4 * self.count
+
+    def memory_bytes(self) -> int:
+        """Return the memory of this object, including an integer object for each end offset."""
+        return 400 + 40 * self.count + len(self.payload)
+
+    def slice(self, first: int, end: int) -> tuple[list[int], bytes]:
+        """Return the end offsets, relative to the first message, and the raw bytes of messages [first, end)."""
+        base_offset = self.ends[first - 1] if first else 0
+        ends = self.ends[first:end]
+        data = self.payload[self.start + base_offset : self.start + ends[-1]]
+        return ([stop - base_offset for stop in ends] if base_offset else list(ends)), data
+
+    def view(self, first: int, end: int) -> tuple[list[int], bytes]:
+        """Like ``slice``, but return large data as a memoryview of the entry."""
+        base_offset = self.ends[first - 1] if first else 0
+        if self.ends[end - 1] - base_offset <= ZERO_COPY_BYTES:
+            return self.slice(first, end)
+        ends = [stop - base_offset for stop in self.ends[first:end]]
+        return ends, slice_or_view(
+            self.payload, self.start + base_offset, self.start + base_offset + ends[-1]
+        )
+
+    def message(self, index: int) -> tuple[bytes, bytes, bytes]:
+        """Return (route, header, body) of the entry's message number ``index``."""
+        return split_messages(*self.view(index, index + 1))[0]
+
+    def routes_and_headers(self, end: int) -> list[tuple[bytes, bytes]]:
+        """Return (route, header) of the first ``end`` messages."""
+        pairs = []
+        payload, offset = self.payload, self.start
+        for stop in self.ends[:end]:
+            route_length, header_length = _message.unpack_from(payload, offset)
+            route = offset + MESSAGE_PREFIX
+            header = route + route_length
+            pairs.append((payload[route:header], payload[header : header + header_length]))
+            offset = self.start + stop
+        return pairs
+
+    def body_sizes(self, first: int, end: int) -> list[int]:
+        """Return the body size in bytes of each message in [first, end)."""
+        sizes = []
+        offset = self.ends[first - 1] if first else 0
+        for stop in self.ends[first:end]:
+            route, header = _message.unpack_from(self.payload, self.start + offset)
+            sizes.append(stop - offset - MESSAGE_PREFIX - route - header)
+            offset = stop
+        return sizes
+
+
+def encode_move(stamp: int, flags: int, span: Run, pieces: Sequence[tuple[int, list[int], bytes]]) -> bytes:
+    """Encode a compaction entry that rewrites the remaining messages in ``span``, first published at ``stamp``.
+
+    Each of ``pieces`` is a first position plus the result of ``EntryMessages.slice``. The entry can be read
+    like a publish entry, and the positions follow the messages.
+    """
+    ends: list[int] = []
+    size = 0
+    for _, end_offsets, data in pieces:
+        ends += [size + stop for stop in end_offsets]
+        size += len(data)
+    head = _stamp.pack(MOVE, stamp, len(ends)) + _batch.pack(*span, len(ends), flags, len(pieces))
+    runs = [(first, first + len(end_offsets)) for first, end_offsets, _ in pieces]
+    table = Struct(f">{len(ends)}I").pack(*ends)
+    return b"".join((head, table, *(data for _, _, data in pieces), encode_runs(runs)))
+
+
+def decode_move(payload: bytes) -> tuple[Run, list[tuple[int, int, int]]]:
+    """Return the position range that a compaction entry covers, and its messages as (first, end, size in bytes)."""
+    low, high, _, _, count = _batch.unpack_from(payload, BATCH_OFFSET)
+    ends = EntryMessages(payload).ends
+    runs, slot, base_offset = [], 0, 0
+    for first, end in decode_runs(payload, len(payload) - 16 * count, count):
+        slot += end - first
+        runs.append((first, end, ends[slot - 1] - base_offset))
+        base_offset = ends[slot - 1]
+    return (low, high), runs
+
+
+def slice_or_view(data: bytes, start: int, end: int) -> bytes:
+    """Return ``data[start:end]``, as a memoryview if it is large."""
+    return cast("bytes", memoryview(data)[start:end]) if end - start > ZERO_COPY_BYTES else data[start:end]
+
+
+def split_messages(ends: Sequence[int], data: bytes) -> list[tuple[bytes, bytes, bytes]]:
+    """Return (route, header, body) for each message from ``EntryMessages.slice`` or ``view``."""
+    messages = []
+    start = 0
+    unpack = _message.unpack_from
+    for end in ends:
+        route_length, header_length = unpack(data, start)
+        route = start + MESSAGE_PREFIX
+        header = route + route_length
+        body = header + header_length
+        messages.append((data[route:header], data[header:body], data[body:end]))
+        start = end
+    # a memoryview: routes and headers are used as lookup keys and must be bytes
+    if type(data) is not bytes:
+        return [(bytes(route), bytes(header), body) for route, header, body in messages]
+    return messages
+
+
+def map_headers(
+    first: int, ends: Sequence[int], data: bytes, transform: Callable[[int, bytes], bytes]
+) -> tuple[list[int], bytes]:
+    """Replace each header in the result of ``EntryMessages.slice`` with ``transform(position, header)``.
+
+    ``first`` is the position of the first message.
+    """
+    parts: list[bytes] = []
+    end_offsets: list[int] = []
+    size = 0
+    for position, (route, header, body) in enumerate(split_messages(ends, data), first):
+        new_header = transform(position, header)
+        message = b"".join((message_prefix(route, new_header), route, new_header, body))
+        size += len(message)
+        end_offsets.append(size)
+        parts.append(message)
+    return end_offsets, b"".join(parts)
+
+
+def encode_settle(outcome: SettleOutcome, runs: Sequence[Run], body_bytes: int = -1) -> bytes:
+    """Encode an entry that removes messages. ``body_bytes`` is their total body size, or -1 if not tracked."""
+    return _settle.pack(SETTLE, outcome, body_bytes, len(runs)) + encode_runs(runs)
+
+
+def encode_return(
+    runs: Sequence[Run], limit: int | None = None, stamp: int = 0, delay: RetryDelay | None = None
+) -> bytes:
+    """Encode an entry that requeues messages and increments their delivery count.
+
+    Messages whose count exceeds ``limit`` are dead-lettered with the timestamp ``stamp``. A limit above
+    ``MAX_DELIVERY_LIMIT`` is treated as no limit. With ``delay``, the other messages wait before their next
+    delivery.
+    """
+    if limit is None or limit > MAX_DELIVERY_LIMIT:
+        limit = -1
+    if delay is None:
+        return _return.pack(RETURN, limit, stamp, len(runs)) + encode_runs(runs)
+    return (
+        _return.pack(DELAYED_RETURN, limit, stamp, len(runs)) + encode_runs(runs) + _retry_delay.pack(*delay)
+    )
+
+
+def encode_dead(outcome: SettleOutcome, stamp: int, runs: Sequence[Run]) -> bytes:
+    """Encode an entry that marks messages for dead-lettering at ``stamp``, to be settled with ``outcome``."""
+    return _dead.pack(DEAD, outcome, stamp, len(runs)) + encode_runs(runs)
+
+
+def encode_retry(due: int, runs: Sequence[Run]) -> bytes:
+    """Encode an entry that schedules rejected messages for redelivery at ``due`` (Unix ms)."""
+    return _retry.pack(RETRY, due, len(runs)) + encode_runs(runs)
+
+
+def encode_watermark(position: int) -> bytes:
+    """Encode an entry that allows the delivery of the messages below ``position``."""
+    return _watermark.pack(WATERMARK, position)
+
+
+def encode_close(reason: str) -> bytes:
+    """Encode an entry that closes the queue for deletion. ``reason`` is an ``events.Reason`` value."""
+    return bytes((CLOSE,)) + reason.encode("ascii")
+
+
+def encode_runs(runs: Sequence[Run]) -> bytes:
+    """Encode ranges of message positions as pairs of u64."""
+    return pack(f">{2 * len(runs)}Q", *chain.from_iterable(runs))
+
+
+def decode_runs(data: bytes | memoryview, offset: int, count: int) -> list[Run]:
+    """Decode ``count`` ranges of message positions starting at ``offset``."""
+    bounds = unpack_from(f">{2 * count}Q", data, offset)
+    return list(zip(bounds[0::2], bounds[1::2], strict=True))
+
+
+def decode_settle(payload: bytes) -> tuple[SettleOutcome, int, list[Run]]:
+    """Return (outcome, body bytes, position ranges) of a log entry that removes messages."""
+    _, outcome, body_bytes, count = _settle.unpack_from(payload)
+    return SettleOutcome(outcome), body_bytes, decode_runs(payload, _settle.size, count)
+
+
+def decode_return(payload: bytes) -> tuple[int | None, int, list[Run]]:
+    """Return (delivery limit, timestamp, position ranges) of a log entry that requeues messages."""
+    _, limit, stamp, count = _return.unpack_from(payload)
+    return (None if limit < 0 else limit), stamp, decode_runs(payload, _return.size, count)
+
+
+def decode_retry_delay(payload: bytes) -> RetryDelay:
+    """Return the delay in an entry of kind ``DELAYED_RETURN``. ``decode_return`` reads the other fields."""
+    return RetryDelay(*_retry_delay.unpack_from(payload, len(payload) - _retry_delay.size))
+
+
+def decode_close(payload: bytes) -> str:
+    """Return the reason from a log entry that closes the queue for deletion."""
+    return payload[1:].decode("ascii")
+
+
+def decode_dead(payload: bytes) -> tuple[SettleOutcome, int, list[Run]]:
+    """Return (outcome, timestamp, position ranges) of a log entry that marks messages for dead-lettering."""
+    _, outcome, stamp, count = _dead.unpack_from(payload)
+    return SettleOutcome(outcome), stamp, decode_runs(payload, _dead.size, count)
+
+
+def decode_retry(payload: bytes) -> tuple[int, list[Run]]:
+    """Return (due time, position ranges) of a log entry that schedules messages for a retry."""
+    _, due, count = _retry.unpack_from(payload)
+    return due, decode_runs(payload, _retry.size, count)
+
+
+def decode_watermark(payload: bytes) -> int:
+    position: int = _watermark.unpack_from(payload)[1]
+    return position
+
+
+def extend_checksum(checksum: int, entry: Entry) -> int:
+    """Return the checksum of a log that ends with ``entry``, given the ``checksum`` of all earlier entries.
+
+    It identifies a history. Index and term do not, because both are used again after a rollback of the data.
+    It covers only the bytes that a stand-in has too (see ``salvage``), so all replicas compute the same value.
+    """
+    payload = entry.payload
+    if entry.kind == KIND_DATA:
+        if payload[0] in PUBLISH_KINDS:
+            payload = payload[1:TABLE_OFFSET]  # The time, the sender and the batch number identify it.
+        elif payload[0] in (MOVE, JOURNAL, WATERMARK):
+            payload = b""
+    return crc32(payload, crc32(_identity.pack(entry.index, entry.term, entry.kind), checksum))

@@ -1,0 +1,264 @@
+"""The queue journal: log entries that record the deliveries and outcomes of messages, for message traces.
+
+The leader buffers events and appends at most one journal entry per second. The journal does not affect the
+queue's state and is read only to show history. It may therefore be deleted with its log segment, and a leader
+crash loses the last second of events.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from struct import Struct, error
+from typing import Final, NamedTuple
+
+from brokers.embedded.engine.core.queue.entries import JOURNAL, Run, SettleOutcome
+
+_head = Struct(">BQQQQQHI")
+_node = Struct(">HH")
+_record = Struct(">BHHQII")
+
+UNKNOWN: Final = 0xFFFF
+"""As ``recipient``: no consumer, or an unknown one.
+
+As ``age_ms``: an unknown time before the journal's timestamp.
+"""
+MAX_RECIPIENTS: Final = 512
+"""Maximum number of consumers in one log entry of delivery history (journal entry)."""
+MAX_RECORDS: Final = 4096
+"""Maximum number of event records in one log entry of delivery history (journal entry)."""
+
+
+class MessageEvent(IntEnum):
+    """An event in a message's history."""
+
+    DELIVERED = 0
+    REDELIVERED = 1
+    HELD = 2
+    """The consumer reported to a new leader that it held the message."""
+    ACKED = 3
+    REJECTED = 4
+    RETURNED = 5
+    """Requeued by the consumer."""
+    ABANDONED = 6
+    """The consumer or its node disconnected without settling the message."""
+    POSTPONED = 7
+    """Scheduled for redelivery by a retry policy."""
+    EXPIRED = 8
+    DROPPED = 9
+    """Dropped because the queue exceeded its max length."""
+    PURGED = 10
+    DELIVERY_LIMIT = 11
+    """Requeued more often than the queue's delivery limit allows."""
+    DEAD_LETTERED = 12
+    """The dead letter was confirmed by its target queues, or was unroutable."""
+    REPEATED = 13
+    """Dropped as a duplicate."""
+    REDRIVEN = 14
+    """Redriven by an operator."""
+    DISCARDED = 15
+    """Discarded by an operator."""
+
+
+EVENT_BY_OUTCOME: Final[Mapping[SettleOutcome, MessageEvent]] = {
+    SettleOutcome.ACK: MessageEvent.ACKED,
+    SettleOutcome.REJECT: MessageEvent.REJECTED,
+    SettleOutcome.PURGE: MessageEvent.PURGED,
+    SettleOutcome.EXPIRE: MessageEvent.EXPIRED,
+    SettleOutcome.DROP: MessageEvent.DROPPED,
+    SettleOutcome.LIMIT: MessageEvent.DELIVERY_LIMIT,
+}
+
+Recipient = tuple[int, bytes]
+"""The consumer's node ID and its identity (see ``session.recorder.encode_identity``)."""
+
+
+class JournalRecord(NamedTuple):
+    """One event for ``size`` messages, starting at position ``first`` and spaced ``stride`` apart.
+
+    ``recipient`` indexes the journal's recipient table, or is ``UNKNOWN``. ``age_ms`` is relative to the
+    journal's timestamp.
+    """
+
+    event: MessageEvent
+    recipient: int
+    age_ms: int
+    first: int
+    size: int
+    stride: int
+
+    @property
+    def is_time_unknown(self) -> bool:
+        """Whether the event happened at an unknown time before the journal's timestamp."""
+        return self.age_ms == UNKNOWN
+
+    def positions_in(self, first: int, end: int) -> range:
+        """Return the positions of the messages that this event applies to, within [first, end)."""
+        low, stride = self.first, self.stride
+        skipped = max(0, -(-(first - low) // stride))
+        count = min(self.size, max(0, -(-(end - low) // stride)))
+        return range(low + skipped * stride, low + count * stride, stride)
+
+
+@dataclass(frozen=True, slots=True)
+class Journal:
+    """A log entry that records deliveries and outcomes for message traces, created at ``stamp`` (Unix ms).
+
+    ``previous`` is the log index of the preceding journal entry, or 0. ``missed`` counts the records that did
+    not fit. The positions of all records, including missed ones, are within [low, high).
+    """
+
+    stamp: int
+    previous: int
+    low: int
+    high: int
+    missed: int
+    recipients: Sequence[Recipient]
+    records: Sequence[JournalRecord]
+
+    def event_time(self, record: JournalRecord) -> int:
+        """Return the latest possible time of the event in Unix milliseconds."""
+        return self.stamp if record.is_time_unknown else self.stamp - record.age_ms
+
+
+class JournalApplied(NamedTuple):
+    """The result of applying a delivery journal entry about messages in the position range ``run``."""
+
+    run: Run
+
+
+def encode_journal(journal: Journal) -> bytes:
+    parts = [
+        _head.pack(
+            JOURNAL,
+            journal.stamp,
+            journal.previous,
+            journal.low,
+            journal.high,
+            journal.missed,
+            len(journal.recipients),
+            len(journal.records),
+        )
+    ]
+    for node, identity in journal.recipients:
+        parts += (_node.pack(node, len(identity)), identity)
+    parts += (_record.pack(*record) for record in journal.records)
+    return b"".join(parts)
+
+
+def journal_run(payload: bytes) -> Run:
+    """Return the message positions [low, high) that a delivery journal entry covers, from its header."""
+    _, _, _, low, high, *_ = _head.unpack_from(payload)
+    return low, high
+
+
+def decode_journal(payload: bytes) -> Journal:
+    """Decode a delivery journal entry. Raise ``ValueError`` if it is truncated or contains an unknown event."""
+    try:
+        kind, stamp, previous, low, high, missed, recipients, records = _head.unpack_from(payload)
+        if kind != JOURNAL:
+            raise ValueError(
+                f"cannot decode a queue's Raft log entry of kind {kind}: it is not a journal entry (kind "
+                f"{JOURNAL}, which records consumer activity)"
+            )
+        offset = _head.size
+        table: list[Recipient] = []
+        for _ in range(recipients):
+            node, size = _node.unpack_from(payload, offset)
+            offset += _node.size
+            table.append((node, payload[offset : offset + size]))
+            offset += size
+        end = offset + records * _record.size
+        if end != len(payload):
+            raise ValueError(
+                f"corrupt queue log entry: a journal with {records} records should end at byte {end}, but "
+                f"ends at {len(payload)}"
+            )
+        return Journal(stamp, previous, low, high, missed, table, list(_decode_records(payload[offset:])))
+    except error as cause:
+        raise ValueError(
+            f"cannot decode a queue's Raft log entry: malformed journal of {len(payload)} bytes: {cause}"
+        ) from cause
+
+
+def _decode_records(data: bytes) -> Iterator[JournalRecord]:
+    for event, *rest in _record.iter_unpack(data):
+        yield JournalRecord(MessageEvent(event), *rest)
+
+
+MAX_RANGES = 4096
+"""The size limit of the delivery journal's index.
+
+Beyond it, adjacent ranges in the older half are merged. Lookups still succeed but read more entries.
+"""
+
+
+class JournalRange(NamedTuple):
+    """The delivery journal entries at log indexes ``first`` to ``last``, covering message positions [low, high)."""
+
+    first: int
+    last: int
+    low: int
+    high: int
+
+
+class JournalIndex:
+    """A bounded index from message positions to the journal entries in a queue's log.
+
+    The journal records deliveries for message traces. The index is derived only from the log. Each journal entry
+    links to its predecessor, so a range stores only its first and last index.
+    """
+
+    __slots__ = ("_ranges", "last")
+
+    def __init__(self, ranges: Iterable[JournalRange] = (), last: int = 0) -> None:
+        self._ranges = list(ranges)
+        self.last = last
+        """Log index of the latest delivery journal entry, or 0 if there is none."""
+
+    def __iter__(self) -> Iterator[JournalRange]:
+        return iter(self._ranges)
+
+    def __len__(self) -> int:
+        return len(self._ranges)
+
+    def add(self, index: int, low: int, high: int) -> None:
+        """Add the journal entry at log ``index``, which covers positions within [low, high)."""
+        self.last = index
+        ranges = self._ranges
+        ranges.append(JournalRange(index, index, low, high))
+        if len(ranges) > MAX_RANGES:
+            half = MAX_RANGES // 2
+            pairs = zip(ranges[0:half:2], ranges[1:half:2], strict=True)
+            ranges[:half] = [
+                JournalRange(older.first, newer.last, min(older.low, newer.low), max(older.high, newer.high))
+                for older, newer in pairs
+            ]
+
+    def find_ranges(self, first: int, end: int) -> list[JournalRange]:
+        """Return the ranges of journal entries that may cover message positions [first, end), in log order."""
+        return [
+            journal_range
+            for journal_range in self._ranges
+            if journal_range.low < end and journal_range.high > first
+        ]
+
+    def trim_below(self, index: int) -> None:
+        """Forget the delivery journal entries below log ``index``, after the log was compacted."""
+        offset = bisect_left(self._ranges, index, key=lambda journal_range: journal_range.last)
+        del self._ranges[:offset]
+
+    def to_ints(self) -> list[int]:
+        """Serialize to integers for a snapshot."""
+        return [self.last, *(value for journal_range in self._ranges for value in journal_range)]
+
+    @classmethod
+    def load(cls, ints: list[int]) -> JournalIndex:
+        """Deserialize the output of ``to_ints``. An empty list gives an empty index."""
+        if not ints:
+            return cls()
+        last, *rest = ints
+        columns = (rest[0::4], rest[1::4], rest[2::4], rest[3::4])
+        return cls((JournalRange(*values) for values in zip(*columns, strict=True)), last)

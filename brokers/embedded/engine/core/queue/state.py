@@ -1,0 +1,577 @@
+"""The replicated state of a queue, computed from its log and equal on every replica.
+
+Message bytes stay in the log. The state tracks which positions exist, which are settled and where they are
+stored. It does *not* track which consumer holds a message: only the leader does (see ``delivery.py``), bounded
+by the watermark.
+"""
+
+from __future__ import annotations
+
+import json
+from array import array
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeVar
+
+from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
+from brokers.embedded.engine.core.queue.entries import HIGH_PRIORITY_FLAG, RetryDelay, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE, GateRecord, decode_gate
+from brokers.embedded.engine.core.queue.group_index import GroupIndex
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.core.queue.journal import JournalApplied, JournalIndex, journal_run
+from brokers.embedded.engine.core.queue.positions import Location, PositionIndex
+from brokers.embedded.engine.core.queue.priorities import Priorities
+from brokers.embedded.engine.core.queue.relocations import MovedMessages
+from brokers.embedded.engine.core.queue.retention import LogSize, Marks
+
+VERSION = 4
+"""The snapshot format version. Archives contain snapshots, so this version must stay readable."""
+MAX_ORIGINS = 256
+"""Maximum number of publishing node processes (origins) tracked to detect resent batches.
+
+The one that published least recently is evicted.
+"""
+MAX_PRIORITY = 255
+MAX_REJECTED_BATCHES = 1024
+"""Maximum number of partly rejected batches tracked per publishing node process. Far more than can be in flight."""
+
+
+class Enqueued(NamedTuple):
+    """A batch was enqueued. ``size`` is 0 for a duplicate batch.
+
+    ``rejected`` is the number of messages at the end of the batch that did not fit in the queue.
+    """
+
+    origin: int
+    serial: int
+    base: int
+    size: int
+    rejected: int = 0
+
+
+class SettledRuns(NamedTuple):
+    """Messages left the queue: ``size`` were newly settled, of which ``died`` were awaiting dead-lettering.
+
+    For ``body_bytes``, see ``entries.encode_settle``.
+    """
+
+    outcome: SettleOutcome
+    runs: list[Run]
+    size: int
+    died: int = 0
+    body_bytes: int = -1
+
+
+class DeadLettersPending(NamedTuple):
+    """Messages were marked for dead-lettering. ``positions`` lists those not marked before."""
+
+    runs: list[Run]
+    positions: list[int]
+
+
+class Returned(NamedTuple):
+    """Messages were requeued. ``died`` lists those that exceeded the delivery limit.
+
+    ``delayed`` lists the others by the time of their next delivery, or is None if the queue does not delay them.
+    """
+
+    runs: list[Run]
+    died: list[int]
+    delayed: dict[int, list[int]] | None = None
+
+
+class Postponed(NamedTuple):
+    """Rejected messages were scheduled for redelivery at ``due``."""
+
+    runs: list[Run]
+    due: int
+
+
+class Death(NamedTuple):
+    """A message marked for dead-lettering at ``stamp``.
+
+    It is settled with ``outcome`` after the dead letter is confirmed.
+    """
+
+    outcome: SettleOutcome
+    stamp: int
+
+
+class Rewritten(NamedTuple):
+    """A compaction entry was applied. ``is_accepted`` is false if it omitted live messages and was ignored."""
+
+    is_accepted: bool
+
+
+class Closed(NamedTuple):
+    """The queue was closed for deletion. ``reason`` is an ``events.Reason`` value."""
+
+    reason: str
+
+
+class Retry(NamedTuple):
+    """A message was rejected ``attempts`` times and may be redelivered at ``due``."""
+
+    attempts: int
+    due: int
+
+
+class OutOfOrder(NamedTuple):
+    """A batch was ignored because an earlier batch from the same sender (``origin``) is missing."""
+
+    origin: int
+    expected: int
+
+
+class QueueState:
+    """The state machine of a queue.
+
+    Attributes:
+        redelivered_below: Unsettled positions below this may have been delivered by an earlier leader.
+        watermark: Only positions below this may be delivered.
+        counts: How often each message was requeued.
+        dying: Undeliverable messages that are retained until their dead letters are confirmed.
+        retries: Messages that were rejected under a retry policy, or requeued with a delay.
+    """
+
+    def __init__(self) -> None:
+        self.applied = 0
+        self.checksum = 0
+        """Identifies the log up to ``applied`` for the archiver. See ``entries.extend_checksum``."""
+        self.next_position = 0
+        self.settled = IntervalSet()
+        self.messages = 0
+        self.bytes = 0
+        """The body size of the unsettled messages.
+
+        This is an estimate, because settling subtracts the average size, unless the leader supplies exact
+        sizes, as it does for a queue with a byte limit.
+        """
+        self.flags = 0
+        """The union of the property flags of all messages since the queue was last empty."""
+        self.index = PositionIndex()
+        self.origins: dict[int, int] = {}
+        """The last applied batch number of each publishing node process, least recently active first."""
+        self.watermark = 0
+        self.closed = ""
+        """The reason why the queue was closed for deletion, or an empty string (see ``Closed``)."""
+        self.gate = OPEN_GATE
+        self.redelivered_below = 0
+        self.counts: dict[int, int] = {}
+        self.dying: dict[int, Death] = {}
+        self.retries: dict[int, Retry] = {}
+        self.accepted_counts: dict[int, dict[int, int]] = {}
+        """The number of accepted messages in each partly rejected batch, by sender ID and batch number."""
+        self.published = 0
+        self.settled_total = 0
+        self.marks = Marks()
+        self.log = LogSize()
+        self.journals = JournalIndex()
+        """The index of the log entries that record deliveries and outcomes. It is used only for message traces."""
+        self.retain_from: int | None = None
+        """Settled messages from this position onward must stay readable (None: retain none). Not replicated."""
+        self.kept = 0
+        """This replica's log holds every message from this position onward, and the unsettled ones before it."""
+        self.moved = MovedMessages()
+        self.pinned_moved: MovedMessages | None = None
+        """The locations of compacted messages at the time when a reader started below ``kept``.
+
+        Its messages stay readable even after they are settled. Not replicated.
+        """
+        self.priorities: Priorities | None = None
+        """The messages' priorities. None without ``x-max-priority``, until a high-priority message arrives."""
+        self.keys = DeduplicationCache()
+        """The deduplication keys."""
+        self.groups: GroupIndex | None = None
+        """The message group of each message, if the queue has a group header. Not replicated."""
+
+    @classmethod
+    def from_arguments(cls, arguments: Arguments) -> QueueState:
+        """Return the initial state of a queue declared with ``arguments``, which is the same on all replicas."""
+        state = cls()
+        max_priority = arguments.get("x-max-priority")
+        if isinstance(max_priority, int) and max_priority > 0:
+            state.priorities = Priorities(min(max_priority, MAX_PRIORITY))
+        return state
+
+    def group_by(self, header: str | None) -> None:
+        """Index the messages by the value of ``header`` from now on, or stop indexing them if it is None."""
+        if header is None:
+            self.groups = None
+        elif self.groups is None or self.groups.header != header:
+            self.groups = GroupIndex(header, self.settled)
+
+    def open_term(self, index: int) -> None:
+        """Apply a new leader's first entry: flag all possibly delivered messages as redelivered."""
+        self.applied = index
+        self.log.add(index, 0)
+        self.redelivered_below = max(self.redelivered_below, min(self.watermark, self.next_position))
+
+    def apply(self, index: int, payload: bytes) -> Applied:
+        """Apply a ``KIND_DATA`` entry and return its result. An int is the new delivery bound (watermark)."""
+        self.applied = index
+        self.log.add(index, len(payload))
+        kind = payload[0]
+        if kind in entries.PUBLISH_KINDS:
+            return self._publish(index, payload)
+        if kind == entries.SETTLE:
+            outcome, body_bytes, runs = entries.decode_settle(payload)
+            size, died = self._settle(runs, body_bytes)
+            return SettledRuns(outcome, runs, size, died, body_bytes)
+        if kind == entries.RETURN:
+            return self._requeue(*entries.decode_return(payload))
+        if kind == entries.DELAYED_RETURN:
+            return self._requeue(*entries.decode_return(payload), entries.decode_retry_delay(payload))
+        if kind == entries.WATERMARK:
+            self.watermark = max(self.watermark, entries.decode_watermark(payload))
+            return self.watermark
+        if kind == entries.DEAD:
+            outcome, stamp, runs = entries.decode_dead(payload)
+            return DeadLettersPending(runs, self._dead_letter(runs, Death(outcome, stamp)))
+        if kind == entries.RETRY:
+            due, runs = entries.decode_retry(payload)
+            return self._postpone(runs, due)
+        if kind == entries.JOURNAL:
+            run = journal_run(payload)
+            self.journals.add(index, *run)
+            return JournalApplied(run)
+        if kind == entries.MOVE:
+            span, moved = entries.decode_move(payload)
+            return Rewritten(self.moved.move(index, span, moved, self.log.total, self.settled))
+        if kind == entries.GATE:
+            self.gate = decode_gate(payload)
+            return self.gate
+        if kind == entries.CLOSE:
+            self.closed = entries.decode_close(payload)
+            return Closed(self.closed)
+        if kind == entries.LOST:
+            raise entries.EntryLost(index)
+        raise ValueError(f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?")
+
+    def _publish(self, index: int, payload: bytes) -> Enqueued | OutOfOrder:
+        stamp, accepted, origin, serial, size, flags, body_bytes = entries.publish_head(payload)
+        last = self.origins.get(origin, 0)
+        base = self.next_position
+        if serial <= last:
+            return Enqueued(origin, serial, base, 0)
+        if serial != last + 1:
+            return OutOfOrder(origin, last + 1)
+        self.origins.pop(origin, None)
+        if len(self.origins) >= MAX_ORIGINS:
+            evicted = next(iter(self.origins))
+            del self.origins[evicted]
+            self.accepted_counts.pop(evicted, None)
+        self.origins[origin] = serial
+        if accepted < size:
+            body_bytes = sum(entries.EntryMessages(payload).body_sizes(0, accepted))
+            self._record_rejection(origin, serial, accepted)
+        if accepted:
+            self.index.append(base, index, accepted)
+            self.marks.publish(base, len(payload), stamp)
+            self.flags = self.flags | flags if self.messages else flags
+        self.next_position = base + accepted
+        self.messages += accepted
+        self.published += accepted
+        self.bytes += body_bytes
+        if accepted and (flags & HIGH_PRIORITY_FLAG or self.priorities is not None):
+            self._record_priorities(payload, flags, base, accepted)
+        if accepted and self.groups is not None and self.groups.end == base:
+            self.groups.append(self.groups.read_keys(entries.EntryMessages(payload), 0, accepted))
+        if accepted and payload[0] == entries.KEYED:
+            self._record_keys(payload, base, accepted)
+        return Enqueued(origin, serial, base, accepted, size - accepted)
+
+    def _record_priorities(self, payload: bytes, flags: int, base: int, accepted: int) -> None:
+        # The entry, not the queue's type, enables the two tiers, so that all replicas agree on the first
+        # message that has one.
+        if self.priorities is None:
+            self.priorities = Priorities(1, is_two_tier=True)
+        if flags & HIGH_PRIORITY_FLAG or not self.priorities.is_two_tier:
+            self.priorities.publish(base, self.priorities.of_batch(entries.EntryMessages(payload), accepted))
+
+    def _record_keys(self, payload: bytes, base: int, accepted: int) -> None:
+        """Record the batch's deduplication keys, and drop its duplicates."""
+        messages = entries.EntryMessages(payload)
+        dropped = -1
+        for key in entries.decode_keys(payload):
+            batch_index = key.batch_index
+            if dropped < batch_index < accepted and self.keys.check_duplicate(
+                key, base + batch_index, messages.stamp
+            ):
+                dropped = batch_index
+                self._settle(
+                    [(base + batch_index, base + batch_index + 1)],
+                    messages.body_sizes(batch_index, batch_index + 1)[0],
+                )
+
+    def _record_rejection(self, origin: int, serial: int, accepted: int) -> None:
+        rejections = self.accepted_counts.setdefault(origin, {})
+        if len(rejections) >= MAX_REJECTED_BATCHES:
+            del rejections[next(iter(rejections))]
+        rejections[serial] = accepted
+
+    def _settle(self, runs: Iterable[Run], body_bytes: int) -> tuple[int, int]:
+        settled, moved = self.settled, self.moved
+        newly_settled = died = 0
+        for first, end in runs:
+            newly_settled += settled.add(first, min(end, self.next_position))
+            if self.priorities is not None:
+                self.priorities.settle(first, end)
+            if self.groups is not None:
+                self.groups.settle(first, end)
+            if moved.end:
+                moved.settle(first, end, settled)
+            if self.counts:
+                _remove_range(self.counts, first, end)
+            if self.retries:
+                _remove_range(self.retries, first, end)
+            if self.dying:
+                died += _remove_range(self.dying, first, end)
+            self.keys.release(first, end)
+        if newly_settled:
+            self.bytes -= (
+                min(self.bytes, body_bytes)
+                if body_bytes >= 0
+                else self.bytes * newly_settled // self.messages
+            )
+            self.messages -= newly_settled
+            if not self.messages:
+                self.bytes = 0
+            self.settled_total += newly_settled
+        return newly_settled, died
+
+    def _live_positions(self, runs: Iterable[Run]) -> Iterator[int]:
+        """Yield the message positions in the ranges ``runs`` that are neither removed nor awaiting
+        dead-lettering.
+        """
+        for first, end in runs:
+            for low, high in self.settled.gaps(first, min(end, self.next_position)):
+                for position in range(low, high):
+                    if position not in self.dying:
+                        yield position
+
+    def _requeue(
+        self, limit: int | None, stamp: int, runs: list[Run], delay: RetryDelay | None = None
+    ) -> Returned:
+        died = []
+        delayed: dict[int, list[int]] = {}
+        for position in self._live_positions(runs):
+            count = self.counts[position] = self.counts.get(position, 0) + 1
+            attempts = self._attempts(position)
+            if limit is not None and count - attempts > limit:
+                died.append(position)
+            elif delay is not None:
+                due = stamp + delay.for_count(count)
+                self.retries[position] = Retry(attempts, due)
+                delayed.setdefault(due, []).append(position)
+        self._mark_dying(died, Death(SettleOutcome.LIMIT, stamp))
+        return Returned(runs, died, None if delay is None else delayed)
+
+    def _attempts(self, position: int) -> int:
+        retry = self.retries.get(position)
+        return 0 if retry is None else retry.attempts
+
+    def _dead_letter(self, runs: Iterable[Run], death: Death) -> list[int]:
+        positions = list(self._live_positions(runs))
+        self._mark_dying(positions, death)
+        return positions
+
+    def _mark_dying(self, positions: list[int], death: Death) -> None:
+        for position in positions:
+            self.dying[position] = death
+            self.keys.release(position, position + 1)
+
+    def _postpone(self, runs: list[Run], due: int) -> Postponed:
+        for position in self._live_positions(runs):
+            self.counts[position] = self.counts.get(position, 0) + 1
+            self.retries[position] = Retry(self._attempts(position) + 1, due)
+        return Postponed(runs, due)
+
+    def locate(self, position: int) -> Location:
+        """Return the entry that holds an unsettled or retained message. Otherwise raise ``LookupError``."""
+        if position < self.kept:
+            for moved in (self.pinned_moved, self.moved):
+                location = None if moved is None else moved.find(position)
+                if location is not None:
+                    return location
+        return self.index.find(position)
+
+    def readable(self, first: int, end: int) -> Iterator[Run]:
+        """Yield the position ranges within [first, end) whose messages can still be read from the log."""
+        if first < self.kept:
+            find_runs = self.settled.gaps if self.pinned_moved is None else self.pinned_moved.runs
+            yield from find_runs(first, min(end, self.kept))
+        if max(first, self.kept) < end:
+            yield max(first, self.kept), end
+
+    def first_unmoved(self) -> int:
+        """Return the position of the first remaining message that compaction has not rewritten."""
+        return self.settled.next_gap(self.moved.end, self.next_position)[0]
+
+    def keep_from(self) -> int:
+        """Return the oldest log index that unsettled or retained messages need, and trim the indexes below it.
+
+        Return ``applied + 1`` if no entry is needed.
+        """
+        floor = self.first_unmoved()
+        if self.retain_from is not None:
+            floor = max(self.kept, min(floor, self.retain_from))
+        self.kept = floor
+        self.index.trim(floor)
+        self.marks.trim_below(floor)
+        entry = self.applied + 1 if floor >= self.next_position else self.index.find(floor).entry
+        for moved in (self.pinned_moved, self.moved):
+            if moved is not None and moved.oldest is not None:
+                entry = min(entry, moved.oldest.entry)
+        self.journals.trim_below(entry)
+        self.log.trim_below(entry)
+        return entry
+
+    def dump(self) -> bytes:
+        """Serialize the state as a JSON header followed by packed integers."""
+        # These keys are part of the snapshot format. "floor": all lower positions are settled. "refusals": partly
+        # rejected batches. "kept": the first retained position. "marked" and "logged": bytes ever published and
+        # logged. "moved": the end of the compacted positions. "columns": the lengths of the integer arrays.
+        head = {
+            "version": VERSION,
+            "applied": self.applied,
+            "checksum": self.checksum,
+            "next_position": self.next_position,
+            "messages": self.messages,
+            "bytes": self.bytes,
+            "watermark": self.watermark,
+            "redelivered_below": self.redelivered_below,
+            "published": self.published,
+            "settled_total": self.settled_total,
+            "floor": self.settled.floor,
+            "origins": list(self.origins.items()),
+            "flags": self.flags,
+            "refusals": [
+                [origin, list(by_serial.items())] for origin, by_serial in self.accepted_counts.items()
+            ],
+            "kept": self.kept,
+            "closed": self.closed,
+            "marked": self.marks.total,
+            "logged": self.log.total,
+            "moved": self.moved.end,
+            "priorities": None if self.priorities is None else self.priorities.max_priority,
+        }
+        if self.priorities is not None and self.priorities.is_two_tier:
+            head["two_tier"] = True
+        if self.gate != OPEN_GATE:
+            head["gate"] = self.gate._asdict()
+        # This blocks the event loop and the tables can be large, so pack whole columns at once.
+        counted, dying, retried = sorted(self.counts), sorted(self.dying), sorted(self.retries)
+        columns = [
+            self.settled.to_ints(),
+            array("Q", self.index.to_ints()),
+            _interleave(counted, map(self.counts.__getitem__, counted)),
+            _interleave(dying, *zip(*map(self.dying.__getitem__, dying), strict=True)),
+            _interleave(retried, *zip(*map(self.retries.__getitem__, retried), strict=True)),
+            array("Q", self.marks.to_ints()),
+            array("Q", self.journals.to_ints()),
+            array("Q", self.moved.to_ints()),
+            self.keys.to_ints(),
+            array("Q", [] if self.priorities is None else self.priorities.to_ints()),
+            array("Q", self.log.to_ints()),
+        ]
+        head["columns"] = [len(column) for column in columns]
+        text = to_compact_json(head).encode()
+        return b"".join((len(text).to_bytes(4, "big"), text, *(column.tobytes() for column in columns)))
+
+    @classmethod
+    def load(cls, data: bytes) -> QueueState:
+        """Deserialize the output of ``dump``. Raise ``ValueError`` for an unsupported version."""
+        if not data:
+            return cls()
+        size = int.from_bytes(data[:4], "big")
+        head = json.loads(data[4 : 4 + size])
+        if head["version"] != VERSION:
+            raise ValueError(
+                f"queue snapshot has version {head['version']}; this release supports version {VERSION}"
+            )
+        columns = []
+        offset = 4 + size
+        for length in head["columns"]:
+            column = array("Q", data[offset : offset + 8 * length])
+            columns.append(column.tolist())
+            offset += 8 * length
+        settled_bounds, index_ints, counts, dying, retries, marks, journals, moved, keys, priorities, log = (
+            columns
+        )
+        state = cls()
+        for name in (
+            "applied",
+            "next_position",
+            "messages",
+            "bytes",
+            "watermark",
+            "redelivered_below",
+            "published",
+            "settled_total",
+            "flags",
+            "kept",
+            "checksum",
+            "closed",
+        ):
+            setattr(state, name, head[name])
+        state.settled = IntervalSet(
+            head["floor"], zip(settled_bounds[0::2], settled_bounds[1::2], strict=True)
+        )
+        state.index = PositionIndex(index_ints)
+        if "gate" in head:
+            state.gate = GateRecord(**head["gate"])
+        state.marks = Marks.load(marks, head["marked"])
+        state.log = LogSize.load(head["logged"], log)
+        state.journals = JournalIndex.load(journals)
+        state.moved = MovedMessages.load(head["moved"], moved)
+        state.counts = dict(zip(counts[0::2], counts[1::2], strict=True))
+        state.origins = dict(head["origins"])
+        if head["priorities"] is not None:
+            state.priorities = Priorities.load(head["priorities"], priorities, is_two_tier="two_tier" in head)
+        state.keys = DeduplicationCache.load(keys)
+        state.accepted_counts = {origin: dict(by_serial) for origin, by_serial in head["refusals"]}
+        for position, outcome, stamp in zip(dying[0::3], dying[1::3], dying[2::3], strict=True):
+            state.dying[position] = Death(SettleOutcome(outcome), stamp)
+        for position, attempts, due in zip(retries[0::3], retries[1::3], retries[2::3], strict=True):
+            state.retries[position] = Retry(attempts, due)
+        return state
+
+
+Applied = (
+    Enqueued
+    | SettledRuns
+    | OutOfOrder
+    | DeadLettersPending
+    | Returned
+    | Postponed
+    | JournalApplied
+    | Rewritten
+    | Closed
+    | GateRecord
+    | int
+)
+"""The result of applying an entry."""
+
+Value = TypeVar("Value")
+
+
+def _interleave(*columns: Iterable[int]) -> array[int]:
+    """Interleave integer sequences of equal length into one row-major array."""
+    arrays = [array("Q", column) for column in columns]
+    rows = array("Q", bytes(8 * len(arrays) * len(arrays[0])))
+    for column_index, column in enumerate(arrays):
+        rows[column_index :: len(arrays)] = column
+    return rows
+
+
+def _remove_range(table: dict[int, Value], first: int, end: int) -> int:
+    """Remove positions [first, end) from ``table`` and return the number removed."""
+    if end - first <= len(table):
+        positions = [position for position in range(first, end) if position in table]
+    else:
+        positions = [position for position in table if first <= position < end]
+    for position in positions:
+        del table[position]
+    return len(positions)

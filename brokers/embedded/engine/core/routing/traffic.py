@@ -1,0 +1,267 @@
+"""Counts the messages that clients publish through this node, by exchange and by publisher.
+
+The counters are looked up when a route is resolved, and the cached target increments them directly. Rates, expiry
+and all other bookkeeping happen in ``PublishTraffic.sample``. See docs/decisions/0103-exchange-statistics.md.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DEFAULT_EXCHANGE, QueueInfo
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.client import ClientConnection
+    from brokers.embedded.engine.core.metadata.state import MetadataState
+    from brokers.embedded.engine.core.metadata.vhost import VHost
+
+SAMPLE_INTERVAL_S: Final = 5.0
+"""The time over which rates are averaged. It equals RabbitMQ's default statistics interval."""
+FLOW_IDLE_TIMEOUT_S: Final = 300.0
+FLOW_WEIGHT: Final = 32
+"""The memory of a flow, in queue references (8 bytes each). Each of its queues adds one."""
+MAX_PUBLISHER_WEIGHT: Final = 1024 * FLOW_WEIGHT
+MAX_NODE_WEIGHT: Final = 50_000 * FLOW_WEIGHT
+MAX_REPORTED_EXCHANGES: Final = 20
+"""The maximum length of ``PublishTraffic.unroutable_exchanges``, which every statistics report contains."""
+
+_group_of = attrgetter("group")
+
+
+class ExchangeCounters:
+    """The messages that were published to one exchange."""
+
+    __slots__ = ("_sampled", "definition", "dropped", "extra_copies", "name", "rates", "returned", "routed")
+
+    def __init__(self, name: str, definition: object) -> None:
+        self.name = name
+        self.definition = definition
+        """Distinguishes the exchange from a later one with the same name."""
+        self.routed = 0
+        self.extra_copies = 0
+        """The copies beyond the first of the messages that were routed to several queues."""
+        self.dropped = 0
+        self.returned = 0
+        self.rates: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
+        """The rates per second of ``totals``."""
+        self._sampled = self.totals
+
+    @property
+    def totals(self) -> tuple[int, int, int, int]:
+        """The messages in, out (once for each queue, as in RabbitMQ), dropped and returned."""
+        routed, dropped, returned = self.routed, self.dropped, self.returned
+        return routed + dropped + returned, routed + self.extra_copies, dropped, returned
+
+    @property
+    def unroutable_rate(self) -> float:
+        return self.rates[2] + self.rates[3]
+
+    def sample(self, seconds: float) -> None:
+        totals = self.totals
+        if totals != self._sampled or self.rates[0]:
+            self.rates = tuple(
+                round((now - before) / seconds, 2) for now, before in zip(totals, self._sampled, strict=True)
+            )
+            self._sampled = totals
+
+
+class Flow:
+    """The messages of one publisher that one exchange routed to one set of queues."""
+
+    __slots__ = ("exchange", "idle_s", "published", "queues", "rate", "sampled")
+
+    def __init__(self, exchange: ExchangeCounters, queues: tuple[int, ...]) -> None:
+        self.exchange = exchange
+        self.queues = queues
+        """The Raft group IDs of the queues. Empty if the messages were unroutable."""
+        self.published = 0
+        self.sampled = 0
+        self.rate = 0.0
+        self.idle_s = 0.0
+
+    @property
+    def weight(self) -> int:
+        return FLOW_WEIGHT + len(self.queues)
+
+    def sample(self, seconds: float) -> None:
+        increase, self.sampled = self.published - self.sampled, self.published
+        self.rate = increase / seconds
+        self.idle_s = 0.0 if increase else self.idle_s + seconds
+
+
+class ClosedConnections(NamedTuple):
+    """The closed connections of one user from one host. Some clients connect for each message."""
+
+    vhost: str
+    user: str
+    host: str
+
+
+class _Flows(dict[tuple[ExchangeCounters, tuple[int, ...]], Flow]):
+    """The flows of one publisher."""
+
+    __slots__ = ("weight",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = 0
+
+
+class PublishTraffic:
+    """The exchange counters and the flows of one node.
+
+    Exchange counters are always exact. Flows are limited for each publisher and for the node; beyond the limits,
+    messages are not attributed to their publisher.
+    """
+
+    def __init__(self) -> None:
+        self.unroutable_rate = 0.0
+        self.unroutable_exchanges: list[tuple[str, str]] = []
+        """The virtual hosts and names of the exchanges with the highest rates of unroutable messages."""
+        self._exchanges: dict[tuple[str, str], ExchangeCounters] = {}
+        self._publishers: dict[ClientConnection | ClosedConnections, _Flows] = {}
+        self._weight = 0
+        self._overflow_age_s = FLOW_IDLE_TIMEOUT_S
+        self._untracked: set[ClientConnection] = set()
+        """The connections whose cached routes may count in flows that were not recorded."""
+
+    @property
+    def is_incomplete(self) -> bool:
+        """True if a limit has recently prevented the recording of a flow."""
+        return self._overflow_age_s < FLOW_IDLE_TIMEOUT_S or bool(self._untracked)
+
+    def counters(self, vhost: VHost, exchange: str) -> ExchangeCounters:
+        """Return the counters of an exchange, creating them at its first message."""
+        definition = _definition(vhost, exchange)
+        counters = self._exchanges.get((vhost.name, exchange))
+        if counters is None or counters.definition is not definition:
+            counters = self._exchanges[vhost.name, exchange] = ExchangeCounters(exchange, definition)
+        return counters
+
+    def find(self, state: MetadataState, vhost: str, exchange: str) -> ExchangeCounters | None:
+        """Return the counters of an exchange, or None if it does not exist or has received no message."""
+        counters, virtual_host = self._exchanges.get((vhost, exchange)), state.vhosts.get(vhost)
+        if counters is None or virtual_host is None:
+            return None
+        return counters if counters.definition is _definition(virtual_host, exchange) else None
+
+    def exchange_keys(self) -> list[tuple[str, str]]:
+        """Return the virtual hosts and names of the exchanges that may have counters."""
+        return list(self._exchanges)
+
+    def flow(
+        self, connection: ClientConnection, vhost: VHost, exchange: str, queues: Sequence[QueueInfo]
+    ) -> Flow:
+        """Return the flow that counts the connection's messages from ``exchange`` to ``queues``."""
+        return self._flow(connection, self.counters(vhost, exchange), tuple(map(_group_of, queues)))
+
+    def _flow(
+        self,
+        publisher: ClientConnection | ClosedConnections,
+        exchange: ExchangeCounters,
+        queues: tuple[int, ...],
+    ) -> Flow:
+        flows = self._publishers.get(publisher) or _Flows()
+        flow = flows.get((exchange, queues))
+        if flow is None:
+            flow = Flow(exchange, queues)
+            weight = flow.weight
+            if flows.weight + weight > MAX_PUBLISHER_WEIGHT or self._weight + weight > MAX_NODE_WEIGHT:
+                self._overflow_age_s = 0.0
+                if not isinstance(publisher, ClosedConnections):
+                    self._untracked.add(publisher)
+                return flow
+            self._publishers[publisher] = flows
+            flows[exchange, queues] = flow
+            flows.weight += weight
+            self._weight += weight
+        return flow
+
+    def publishers(self) -> list[ClientConnection | ClosedConnections]:
+        return list(self._publishers)
+
+    def flows_of(self, publisher: ClientConnection | ClosedConnections) -> list[Flow]:
+        """Return the flows of a publisher that have carried a message."""
+        flows = self._publishers.get(publisher)
+        return [flow for flow in flows.values() if flow.published] if flows else []
+
+    def on_connection_closed(self, connection: ClientConnection) -> None:
+        """Add the flows of a connection to those of the user's other closed connections from the same host."""
+        self._untracked.discard(connection)
+        flows = self._publishers.pop(connection, None)
+        if flows is None:
+            return
+        self._weight -= flows.weight
+        host = connection.peer.partition(" -> ")[0].rsplit(":", 1)[0]
+        closed = ClosedConnections(connection.vhost, connection.user, host)
+        for key, flow in flows.items():
+            merged = self._flow(closed, *key)
+            merged.idle_s = min(merged.idle_s, flow.idle_s) if merged.published else flow.idle_s
+            merged.published += flow.published
+            merged.sampled += flow.sampled
+            merged.rate += flow.rate
+
+    def sample(self, state: MetadataState, seconds: float) -> Iterator[None]:
+        """Compute the rates over the last ``seconds``, and discard idle flows and deleted exchanges' counters.
+
+        The generator yields after each exchange and each publisher, so that the caller can do other work.
+        """
+        unroutable = {}
+        for key in self.exchange_keys():
+            counters = self.find(state, *key)
+            if counters is None:
+                del self._exchanges[key]
+            else:
+                counters.sample(seconds)
+                if counters.unroutable_rate and key[0] != CONSOLE_VHOST:
+                    unroutable[key] = counters.unroutable_rate
+            yield
+        self.unroutable_rate = round(sum(unroutable.values(), 0.0), 2)
+        self.unroutable_exchanges = heapq.nlargest(MAX_REPORTED_EXCHANGES, unroutable, unroutable.__getitem__)
+        self._overflow_age_s += seconds
+        for publisher in self.publishers():
+            if (flows := self._publishers.get(publisher)) is not None:
+                self._sample_flows(state, publisher, flows, seconds)
+            yield
+        # Idle flows have expired since the last overflow, so there may be room for the missing ones.
+        while self._untracked and self._overflow_age_s >= FLOW_IDLE_TIMEOUT_S:
+            self._untracked.pop().routes.clear()
+            yield
+
+    def _sample_flows(
+        self,
+        state: MetadataState,
+        publisher: ClientConnection | ClosedConnections,
+        flows: _Flows,
+        seconds: float,
+    ) -> None:
+        weight_before = flows.weight
+        for key, flow in list(flows.items()):
+            flow.sample(seconds)
+            if flow.idle_s and (
+                flow.idle_s >= FLOW_IDLE_TIMEOUT_S or self._is_obsolete(state, publisher, flow)
+            ):
+                del flows[key]
+                flows.weight -= flow.weight
+        if flows.weight == weight_before:
+            return
+        self._weight -= weight_before - flows.weight
+        if not flows:
+            del self._publishers[publisher]
+        if not isinstance(publisher, ClosedConnections):
+            publisher.routes.clear()  # A cached target would keep counting in its discarded flow.
+
+    def _is_obsolete(
+        self, state: MetadataState, publisher: ClientConnection | ClosedConnections, flow: Flow
+    ) -> bool:
+        """Return whether the flow's exchange or its only queue, such as an RPC reply queue, was deleted."""
+        if len(flow.queues) == 1 and flow.queues[0] not in state.by_group:
+            return True
+        return self._exchanges.get((publisher.vhost, flow.exchange.name)) is not flow.exchange
+
+
+def _definition(vhost: VHost, exchange: str) -> object:
+    return vhost if exchange == DEFAULT_EXCHANGE else vhost.exchanges.get(exchange)

@@ -1,0 +1,523 @@
+"""Enforcement of a queue's TTL, length limits, retries and dead-lettering at its leader.
+
+The leader decides by its own clock, proposes the decision, and acts on it once it is committed.
+Dead-lettering takes two entries: the first marks the message as dying, and the second removes it after its
+dead letter has been published. A new leader finds dying messages and pending retries in the replicated state,
+so dead letters are published at least once.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import EXPIRATION, parse_expiration, property_offset
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.delivery import Dispatcher, UnreadyBytes
+from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.intervals import count_positions, to_runs
+from brokers.embedded.engine.core.queue.journal import EVENT_BY_OUTCOME, MessageEvent
+from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, QueueSettings
+from brokers.embedded.engine.core.queue.state import (
+    DeadLettersPending,
+    Enqueued,
+    Postponed,
+    QueueState,
+    Returned,
+)
+
+MAX_DEAD_LETTERS_IN_FLIGHT = 1024
+"""Maximum unconfirmed dead letters per queue.
+
+This also bounds the number of duplicate dead letters after a leader failure.
+"""
+MAX_DYING_MESSAGES = 65_536
+"""When this many messages wait to be dead-lettered, expiry and drop-head overflow pause."""
+MAX_DROPS_PER_ITERATION = 16_384
+MIN_RETENTION_INTERVAL_MS = 1000
+"""Minimum time between checks of a stream's max age, even if the clock jumps."""
+NEVER = 1 << 62
+
+
+class DyingMessage(NamedTuple):
+    """A message to be dead-lettered. ``position`` is None if the queue rejected it on publish."""
+
+    position: int | None
+    outcome: SettleOutcome
+    stamp: int
+    route: bytes
+    header: bytes
+    body: bytes
+
+
+class _Admission(NamedTuple):
+    """The accepted part of a publish batch."""
+
+    messages: int
+    body_bytes: int
+    batch_bytes: int
+
+
+class ExpiryAndLimits:
+    """Applies a queue's settings for one ``QueueLeader``. Times are Unix milliseconds from a steady clock.
+
+    Attributes:
+        pending_removals: Messages to remove without (further) dead-lettering. The leader proposes them as
+            settlements; ``take_entries`` returns all other entries.
+        due: When the leader must run again even if no event arrives.
+    """
+
+    def __init__(
+        self,
+        state: QueueState,
+        dispatcher: Dispatcher,
+        read: Callable[[int], EntryMessages],
+        record_event: Callable[[MessageEvent, None, Iterable[Run]], None],
+    ) -> None:
+        self.settings = DEFAULT_SETTINGS
+        self.admits_everything = True
+        """True if the messages in the queue have no influence on whether a publish is accepted."""
+        self.pending_removals: list[tuple[SettleOutcome, list[Run]]] = []
+        self.due = NEVER
+        self.is_queue_expired = False
+        """True once the queue has been unused for its ``x-expires`` period."""
+        self.may_exceed_limit = False
+        """Set after a requeue. As in RabbitMQ, excess messages are dropped before any more are delivered."""
+        self._state = state
+        self._dispatcher = dispatcher
+        self._read = read
+        self._record_event = record_event
+        self._now = 0
+        self._first_unoffered = state.next_position
+        """Messages from this position on have not been offered to consumers yet.
+
+        They cannot expire before that, so a message with a TTL of 0 still reaches a waiting consumer.
+        """
+        self._to_dead_letter: dict[SettleOutcome, list[Run]] = {}
+        self._to_retry: dict[int, list[int]] = {}
+        self._scheduled_retries: list[tuple[int, list[Run]]] = []
+        """Heap of ``(due time, position ranges)`` for messages that wait to be retried."""
+        self._pending_dead_letters: deque[int] = deque(sorted(state.dying))
+        self._dead_letters_in_flight = 0
+        self._deferred_dead_letters: list[tuple[int, list[int]]] = []
+        """Heap of ``(due time, positions)`` for dead letters whose publication will be retried."""
+        self._dead_letters_paused_until = 0
+        self._rejected_batches: deque[tuple[EntryMessages, int]] = deque()
+        """``(batch, index of the first rejected message)`` for rejected publishes that must be dead-lettered."""
+        self._incoming: dict[int, _Admission] = {}
+        """The proposed but unapplied publish entries, by log index."""
+        self._admitted: deque[_Admission] = deque()
+        self._used_at = NEVER
+        self._used = True
+        self._parked_count = 0
+        self._expirations: OrderedDict[int, list[int | None]] = OrderedDict()
+
+    def configure(self, settings: QueueSettings) -> None:
+        """Apply new queue settings."""
+        # Use is not tracked without ``x-expires``, so a new period must not count from an earlier one.
+        self._used |= settings.expires != self.settings.expires
+        self.settings = settings
+        self.admits_everything = not settings.rejects_publishes and settings.deduplication is None
+        dispatcher = self._dispatcher
+        dispatcher.consumers.is_single_active = settings.single_active
+        dispatcher.consumers.is_ranked = settings.ranks_consumers
+        dispatcher.group_by(settings.group_header, self._read)
+        if settings.max_bytes is None:
+            dispatcher.unready = None
+        elif dispatcher.unready is None:
+            dispatcher.unready = unready = UnreadyBytes(self._body_sizes)
+            for run in (
+                *to_runs(sorted(self._state.dying)),
+                *dispatcher.parked.runs(),
+                *dispatcher.held.runs(),
+            ):
+                unready.add(*run)
+
+    def restore_retries(self, now: int) -> None:
+        """Reschedule the pending retries in the replicated state. Call this when leadership starts."""
+        waiting: dict[int, list[int]] = {}
+        for position, retry in self._state.retries.items():
+            if retry.due > now and position not in self._state.dying:
+                waiting.setdefault(retry.due, []).append(position)
+        for due, positions in waiting.items():
+            waiting_runs = to_runs(sorted(positions))
+            self._dispatcher.park(waiting_runs)
+            heappush(self._scheduled_retries, (due, waiting_runs))
+
+    def _body_sizes(self, first: int, end: int) -> list[int]:
+        sizes: list[int] = []
+        while first < end:
+            entry, base, size = self._state.locate(first)
+            stop = min(end, base + size)
+            sizes += self._read(entry).body_sizes(first - base, stop - base)
+            first = stop
+        return sizes
+
+    # -- publishes and returns ------------------------------------------------------------------------
+
+    def mark_used(self) -> None:
+        """Restart the ``x-expires`` period, after a redeclare or a ``basic.get``."""
+        self._used = True
+
+    def admit(self, batch: bytes) -> int | None:
+        """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies."""
+        if self.admits_everything or not self.settings.rejects_publishes:
+            return None
+        count = entries.batch_identity(batch)[2]
+        accepted = self._count_within_length(count, len(batch))
+        bodies = 0
+        if self.settings.max_bytes is not None:
+            accepted, bodies = self._count_fitting(batch, accepted)
+        self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0))
+        return accepted
+
+    def _count_within_length(self, count: int, size: int) -> int:
+        """Return how many of ``count`` messages fit. Those that consumers take at once never count as ready."""
+        limit = self.settings.max_length
+        if not limit:
+            return count if limit is None else 0
+        incoming = (*self._incoming.values(), *self._admitted)
+        state, ready = self._state, self._dispatcher.ready
+        excess = ready + sum(admission.messages for admission in incoming) + count - limit
+        if excess <= 0:
+            return count
+        size += sum(admission.batch_bytes for admission in incoming)
+        size += state.bytes * ready // max(1, state.messages)
+        return max(0, count - excess + self._dispatcher.count_deliverable(excess, size))
+
+    def _count_fitting(self, batch: bytes, count: int) -> tuple[int, int]:
+        limit = self.settings.max_bytes or 0
+        incoming = sum(admission.body_bytes for admission in (*self._incoming.values(), *self._admitted))
+        room = limit - self._dispatcher.ready_bytes - incoming
+        bodies = 0
+        for accepted, size in enumerate(EntryMessages(batch).body_sizes(0, count)):
+            if bodies + size > room:
+                return accepted, bodies
+            bodies += size
+        return count, bodies
+
+    def proposed(self, index: int) -> None:
+        """Track a proposed entry. Publish entries must come first, in the order of their admission."""
+        if self._admitted:
+            self._incoming[index] = self._admitted.popleft()
+
+    @property
+    def parks_returns(self) -> bool:
+        """True if requeued messages must wait until their new delivery count is committed."""
+        return self.settings.counts_deliveries or self.settings.delivery_limit is not None
+
+    @property
+    def requeues_to_back(self) -> bool:
+        """True if a client's requeue goes behind the ready messages. A delayed one lets them pass anyway."""
+        return self.settings.requeues_to_back and self.settings.delayed_retry is None
+
+    def add_parked(self, count: int) -> None:
+        """Hold back deliveries until the delivery counts of ``count`` requeued messages are committed.
+
+        Requeued messages usually go to the head of the queue, so no other message may overtake them.
+        """
+        self._parked_count += count
+
+    @property
+    def awaits_requeues(self) -> bool:
+        """True while deliveries wait for the delivery counts of requeued messages (see ``add_parked``)."""
+        return self._parked_count > 0
+
+    def on_rejected(self, ranges: list[Run]) -> None:
+        """Schedule rejected messages for a retry, or drop or dead-letter those with no attempts left."""
+        attempts = self.settings.retry_attempts
+        if not attempts:
+            self._drop_or_dead_letter(SettleOutcome.REJECT, ranges)
+            return
+        to_retry, exhausted = [], []
+        for first, end in ranges:
+            for position in range(first, end):
+                retry = self._state.retries.get(position)
+                attempts_made = 0 if retry is None else retry.attempts
+                if attempts_made < attempts:
+                    self._to_retry.setdefault(attempts_made + 1, []).append(position)
+                    to_retry.append(position)
+                else:
+                    exhausted.append(position)
+        self._dispatcher.park(to_runs(to_retry))
+        self._record_event(MessageEvent.POSTPONED, None, to_runs(to_retry))
+        if exhausted:
+            self._drop_or_dead_letter(SettleOutcome.REJECT, to_runs(exhausted))
+
+    def _drop_or_dead_letter(self, outcome: SettleOutcome, ranges: list[Run]) -> None:
+        if outcome is not SettleOutcome.REJECT:  # Rejections are recorded with their consumer.
+            self._record_event(EVENT_BY_OUTCOME[outcome], None, ranges)
+        if self.settings.dead_letter_exchange is None:
+            self.pending_removals.append((outcome, ranges))
+        else:
+            self._to_dead_letter.setdefault(outcome, []).extend(ranges)
+
+    def take_entries(self, stamp: int) -> list[bytes]:
+        """Return the pending dead-letter and retry entries."""
+        payloads = []
+        if self._to_dead_letter or self._to_retry:
+            for outcome, ranges in self._to_dead_letter.items():
+                payloads.append(entries.encode_dead(outcome, stamp, ranges))
+            for attempt, positions in self._to_retry.items():
+                due = stamp + self.settings.backoff(attempt)
+                payloads.append(entries.encode_retry(due, to_runs(sorted(positions))))
+            self._to_dead_letter.clear()
+            self._to_retry.clear()
+        return payloads
+
+    # -- committed entries ----------------------------------------------------------------------------
+
+    def applied(self, index: int, result: object) -> None:
+        """Start the dead-lettering, requeuing or retries that the committed entry at ``index`` calls for."""
+        self._incoming.pop(index, None)
+        if isinstance(result, Enqueued):
+            if result.rejected and self._dead_letters_rejected_publishes:
+                self._rejected_batches.append((self._read(index), result.size))
+        elif isinstance(result, DeadLettersPending):
+            self._dispatcher.on_committed(result.runs)
+            self._pending_dead_letters.extend(result.positions)
+        elif isinstance(result, Returned):
+            died = to_runs(result.died)
+            self._dispatcher.on_committed(self._dispatcher.settle(None, died))
+            self._pending_dead_letters.extend(result.died)
+            self._record_event(MessageEvent.DELIVERY_LIMIT, None, died)
+            self._parked_count = max(0, self._parked_count - count_positions(result.runs))
+            if result.delayed is None:
+                self._dispatcher.unpark(result.runs)
+            else:
+                for due, positions in result.delayed.items():
+                    heappush(self._scheduled_retries, (due, to_runs(positions)))
+        elif isinstance(result, Postponed):
+            heappush(self._scheduled_retries, (result.due, result.runs))
+
+    @property
+    def _dead_letters_rejected_publishes(self) -> bool:
+        settings = self.settings
+        return settings.overflow is Overflow.REJECT_PUBLISH_DLX and settings.dead_letter_exchange is not None
+
+    # -- time -----------------------------------------------------------------------------------------
+
+    def before_deliveries(self, now: int) -> None:
+        """Release due retries and deferred dead letters, and enable expiry checks for this event loop iteration."""
+        self._now = now
+        while self._scheduled_retries and self._scheduled_retries[0][0] <= now:
+            self._dispatcher.unpark(heappop(self._scheduled_retries)[1])
+        while self._deferred_dead_letters and self._deferred_dead_letters[0][0] <= now:
+            self._pending_dead_letters.extend(heappop(self._deferred_dead_letters)[1])
+        expiring = self.settings.expires_messages and (
+            self.settings.ttl is not None or self._state.flags & EXPIRATION
+        )
+        self._dispatcher.check_expiry = self._classify_expiry if expiring else None
+        if self.may_exceed_limit and not self.awaits_requeues:
+            self.may_exceed_limit = self.drops_head and self._has_dying_capacity and self._drop_excess()
+
+    def after_deliveries(self, done: bool, count_consumers: Callable[[], int]) -> bool:
+        """Drop expired and excess messages. Return whether work remains for another event loop iteration.
+
+        ``done`` is true if every deliverable message was delivered in this event loop iteration.
+        """
+        dispatcher = self._dispatcher
+        self.due = self._scheduled_retries[0][0] if self._scheduled_retries else NEVER
+        if self._deferred_dead_letters:
+            self.due = min(self.due, self._deferred_dead_letters[0][0])
+        if self._now < self._dead_letters_paused_until:
+            self.due = min(self.due, self._dead_letters_paused_until)
+        if dispatcher.check_expiry is not None and self._has_dying_capacity:
+            if done:
+                self._first_unoffered = NEVER
+            # Otherwise, a trickle of high-priority messages would keep all older ones from expiring.
+            for head in (dispatcher.oldest_of_tiers(), dispatcher.head()):
+                if head is not None:
+                    self.due = min(self.due, self._expiry(head))
+        if done:
+            self._first_unoffered = self._state.next_position
+        if self._pending_dead_letters and self.settings.dead_letter_exchange is None:
+            self._remove_dying(self._pending_dead_letters)
+            self._pending_dead_letters.clear()
+        has_more = False
+        if dispatcher.expired:
+            self._drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
+            dispatcher.expired = []
+            has_more = True
+        if done and self.drops_head and self._has_dying_capacity:
+            has_more |= self._drop_excess()
+        if self.settings.stream:
+            has_more |= self._apply_stream_retention()
+        if self.settings.expires is not None:
+            self._check_queue_expiry(self.settings.expires, count_consumers())
+        return has_more
+
+    def _apply_stream_retention(self) -> bool:
+        """Drop a stream's oldest messages beyond its max size or age. Return whether any were dropped."""
+        size, age, marks = self.settings.retention_bytes, self.settings.retention, self._state.marks
+        first = marks.oldest_within(size, age, self._now)
+        following = marks.first_after(first)
+        if following is not None:
+            self.due = min(self.due, max(following.stamp + age, self._now + MIN_RETENTION_INTERVAL_MS))
+        if first <= self._state.settled.floor:
+            return False
+        head = self._dispatcher.head()
+        if head is None or head >= first:
+            return False
+        self._drop_or_dead_letter(SettleOutcome.EXPIRE, self._dispatcher.drop_head(first - head))
+        return True
+
+    @property
+    def drops_head(self) -> bool:
+        """True if the queue has a length limit with ``drop-head`` overflow."""
+        return self.settings.is_bounded and self.settings.overflow is Overflow.DROP_HEAD
+
+    @property
+    def _has_dying_capacity(self) -> bool:
+        return len(self._state.dying) < MAX_DYING_MESSAGES or self.settings.dead_letter_exchange is None
+
+    def _drop_excess(self) -> bool:
+        dispatcher, settings = self._dispatcher, self.settings
+        dropped: list[Run] = []
+        if settings.max_length is not None:
+            excess = dispatcher.ready - settings.max_length
+            if excess > 0:
+                dropped += dispatcher.drop_head(min(excess, MAX_DROPS_PER_ITERATION))
+        is_recounting = False
+        if settings.max_bytes is not None and dispatcher.ready_bytes > settings.max_bytes:
+            is_recounting = not dispatcher.recount_ready_bytes()
+            while not is_recounting and dispatcher.ready and dispatcher.ready_bytes > settings.max_bytes:
+                head_runs = dispatcher.drop_head(1)
+                dropped += head_runs
+                if not head_runs or len(dropped) >= MAX_DROPS_PER_ITERATION or dispatcher.is_out_of_time():
+                    break
+        if dropped:
+            self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
+        return bool(dropped) or is_recounting
+
+    def _check_queue_expiry(self, expires: int, consumers: int) -> None:
+        if self._used or consumers:
+            self._used_at = self._now
+        self._used = bool(consumers)
+        if consumers:
+            return
+        end = self._used_at + expires
+        if self._now >= end:
+            self.is_queue_expired = True
+        else:
+            self.due = min(self.due, end)
+
+    def _classify_expiry(self, first: int, end: int) -> tuple[int, bool]:
+        """Return where the expiry status of messages [first, end) changes, and whether the first has expired."""
+        if first >= self._first_unoffered:
+            return end, False
+        entry, base, size = self._state.locate(first)
+        end = min(end, base + size, self._first_unoffered)
+        messages = self._read(entry)
+        age = self._now - messages.stamp
+        ttl = self.settings.ttl
+        if not messages.flags & EXPIRATION:
+            return end, ttl is not None and age >= ttl
+        ttls = self._message_ttls(entry, messages)
+        is_expired = age >= _effective_ttl(ttls[first - base], ttl)
+        stop = first + 1
+        while stop < end and (age >= _effective_ttl(ttls[stop - base], ttl)) is is_expired:
+            stop += 1
+        return stop, is_expired
+
+    def _expiry(self, position: int) -> int:
+        entry, base, _ = self._state.locate(position)
+        messages = self._read(entry)
+        message_ttl = (
+            self._message_ttls(entry, messages)[position - base] if messages.flags & EXPIRATION else None
+        )
+        return messages.stamp + _effective_ttl(message_ttl, self.settings.ttl)
+
+    def _message_ttls(self, entry: int, messages: EntryMessages) -> list[int | None]:
+        """Return the per-message TTLs (ms) of a log entry, with None for a message that has none."""
+        ttls = self._expirations.get(entry)
+        if ttls is None:
+            ttls = [_expiration(header) for _, header in messages.routes_and_headers(messages.count)]
+            self._expirations[entry] = ttls
+            if len(self._expirations) > 4:
+                self._expirations.popitem(last=False)
+        return ttls
+
+    # -- dead letters ---------------------------------------------------------------------------------
+
+    def take_dead_letters(self) -> Iterator[DyingMessage]:
+        """Yield the messages to dead-letter now.
+
+        Report the outcome with ``on_dead_lettered`` or ``defer_dead_letters``. Headers can be large, so
+        messages are read lazily and the caller may stop when its time is used up.
+        """
+        while self._rejected_batches:
+            messages, first = self._rejected_batches.popleft()
+            if first + 1 < messages.count:
+                self._rejected_batches.appendleft((messages, first + 1))
+            yield DyingMessage(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
+        cached_index, entry_messages = -1, None
+        while self._can_send_dead_letters:
+            position = self._pending_dead_letters.popleft()
+            death = self._state.dying.get(position)
+            if death is None:
+                continue
+            # Messages that die together usually share a log entry, so read each entry only once.
+            entry, base, _ = self._state.locate(position)
+            if entry_messages is None or entry != cached_index:
+                cached_index, entry_messages = entry, self._read(entry)
+            self._dead_letters_in_flight += 1
+            yield DyingMessage(position, *death, *entry_messages.message(position - base))
+
+    @property
+    def has_dead_letters(self) -> bool:
+        """True if ``take_dead_letters`` would yield a message."""
+        return bool(self._rejected_batches or (self._pending_dead_letters and self._can_send_dead_letters))
+
+    @property
+    def _can_send_dead_letters(self) -> bool:
+        room = (
+            self._dead_letters_in_flight < MAX_DEAD_LETTERS_IN_FLIGHT
+            and self.settings.dead_letter_exchange is not None
+        )
+        return room and bool(self._pending_dead_letters) and self._now >= self._dead_letters_paused_until
+
+    def on_dead_lettered(self, positions: Iterable[int]) -> None:
+        """Remove messages whose dead letters were confirmed or are unroutable."""
+        completed = list(positions)
+        self._dead_letters_in_flight -= len(completed)
+        self._record_event(MessageEvent.DEAD_LETTERED, None, to_runs(completed))
+        self._remove_dying(completed)
+
+    def _remove_dying(self, positions: Iterable[int]) -> None:
+        for position in positions:
+            death = self._state.dying.get(position)
+            if death is not None:
+                self.pending_removals.append((death.outcome, [(position, position + 1)]))
+
+    def defer_dead_letters(self, positions: list[int], delay_ms: int) -> None:
+        """Retry the dead letters at ``positions`` after ``delay_ms``."""
+        self._dead_letters_in_flight -= len(positions)
+        if positions:
+            heappush(self._deferred_dead_letters, (self._now + delay_ms, positions))
+
+    def pause_dead_letters(self, schedule: Callable[[int], int]) -> None:
+        """Send no dead letters of stored messages until the time ``schedule(now)``, in milliseconds."""
+        self._dead_letters_paused_until = schedule(self._now)
+
+
+def _effective_ttl(message_ttl: int | None, ttl: int | None) -> int:
+    ttls = [value for value in (message_ttl, ttl) if value is not None]
+    return min(ttls, default=NEVER)
+
+
+def _expiration(header: bytes) -> int | None:
+    """Return the ``expiration`` property in milliseconds, or None if it is absent or invalid.
+
+    AMQP connections reject invalid values, but messages stored by other paths may have them.
+    """
+    at = property_offset(header, EXPIRATION)
+    if at is None:
+        return None
+    try:
+        return parse_expiration(header[at + 1 : at + 1 + header[at]].decode("utf-8", "surrogateescape"))
+    except AmqpError:
+        return None

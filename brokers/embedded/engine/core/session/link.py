@@ -1,0 +1,219 @@
+"""The client side of the session protocol: one node's proxy for one queue.
+
+This proxy (the *link*) retains every batch and settlement until the leader reports it as committed, and resends
+them to the next leader. Clients therefore see a leader change only as a pause.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+from brokers.embedded.engine.core.client import ClientConsumer
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.link_consumers import LinkConsumers
+from brokers.embedded.engine.core.session.link_publishes import LinkPublishes, PublishBacklog
+from brokers.embedded.engine.core.session.link_requests import LinkRequests
+from brokers.embedded.engine.core.session.link_settlements import LinkSettlements
+
+
+class QueueLink:
+    """Connects the clients on one node to the leader of one queue, which may be local or remote.
+
+    ``publishes``, ``settlements``, ``consumers`` and ``requests`` each hold one kind of traffic. The link
+    tracks the leader, and decides in which order their messages are sent and received.
+
+    Args:
+        origin: Identifies this link's batches. It is derived from the node's boot ID.
+        send: Sends a message to a node, preserving order.
+        mark: Schedules a ``flush`` at the end of the event loop iteration.
+        congested: Returns whether a consumer's socket buffer is full.
+        identify: Returns a consumer's encoded ``ConsumerIdentity``.
+        admit: Called before each delivery. It may close the consumer's channel, or return False to make the
+            link hold its deliveries until ``resume_deliveries``.
+        schedule_acks: Schedules a call of ``settlements.release_acks`` within a few milliseconds.
+    """
+
+    def __init__(
+        self,
+        group: int,
+        name: str,
+        origin: int,
+        load: PublishBacklog,
+        *,
+        send: Callable[[int, m.Message], None],
+        mark: Callable[[QueueLink], None],
+        congested: Callable[[ClientConsumer], bool],
+        identify: Callable[[ClientConsumer], bytes] = lambda consumer: b"",
+        admit: Callable[[ClientConsumer], bool] = lambda consumer: True,
+        schedule_acks: Callable[[QueueLink], None] = lambda link: link.settlements.release_acks(),
+    ) -> None:
+        self.group = group
+        self.name = name
+        self.leader: int | None = None
+        self.term = 0
+        self.is_congested = False
+        """True if publishers to this queue must be throttled. Set by ``node.listeners.backpressure``."""
+        self.crashed = False
+        """True if no replica of the queue can serve. Publishes are then nacked."""
+        self.is_deleted = False
+        self.is_flush_scheduled = False
+        self.held_messages: deque[tuple[int, m.Message]] = deque()
+        """Deliveries that the ``admit`` callback has not allowed yet, and messages that must not overtake them.
+
+        To the leader they are still in transit, so its credit bounds them and none of them is settled.
+        """
+        self.send = send
+        self._mark = mark
+        self.publishes = LinkPublishes(self, origin, load)
+        self.settlements: LinkSettlements = LinkSettlements(self, schedule_acks)
+        self.consumers = LinkConsumers(self, congested, identify, admit)
+        self.requests = LinkRequests(self)
+        # The link is its consumers' ``client.Queue``. Bound methods save a call for each ack.
+        self.settle = self.settlements.settle
+        self.commit_settlements = self.settlements.commit
+        self.limit = self.consumers.limit
+
+    @property
+    def in_use(self) -> bool:
+        """True if this node has, for the queue, consumers, or unconfirmed publishes, settlements or requests."""
+        return bool(
+            self.consumers.by_number
+            or self.publishes.unconfirmed
+            or self.settlements.unconfirmed
+            or self.consumers.gets
+            or self.requests.pending
+        )
+
+    @property
+    def settling(self) -> bool:
+        return bool(self.settlements.pending or self.settlements.unconfirmed)
+
+    # -- messages to the leader -----------------------------------------------------------------------
+
+    def send_to_leader(self, message: m.Message) -> None:
+        # Without a leader the message can be dropped: ``on_hello`` resends all open state to the next one.
+        if self.leader is not None:
+            self.send(self.leader, message)
+        else:
+            self.schedule_flush()
+
+    def schedule_flush(self) -> None:
+        if not self.is_flush_scheduled:
+            self.is_flush_scheduled = True
+            self._mark(self)
+
+    def flush(self) -> None:
+        """Send buffered messages, and credit for consumers whose sockets have drained.
+
+        Call once per event loop iteration.
+        """
+        self.send_buffered(with_delayed_acks=False)
+        if self.leader is None and self.requests.limit_callbacks:
+            self.requests.complete_limit_callbacks()
+        if self.publishes.sent_serial < self.publishes.serial:
+            self.publishes.send_pending_batches()
+        if self.consumers.drained:
+            self.consumers.send_credit()
+
+    def send_buffered(self, *, with_delayed_acks: bool = True) -> None:
+        """Send the current batch and the pending settlements, so that a later message cannot overtake them."""
+        self.is_flush_scheduled = False
+        publishes, settlements = self.publishes, self.settlements
+        if settlements.pending and settlements.settles_first:
+            settlements.send_pending()
+        if publishes.ends:
+            publishes.close_batch()
+        if self.crashed or self.is_deleted:
+            # A transaction can publish to a queue that was deleted after the message was routed.
+            publishes.end_unconfirmed()
+        if settlements.pending and (with_delayed_acks or settlements.is_due):
+            settlements.send_pending()
+
+    # -- messages from the leader ---------------------------------------------------------------------
+
+    def receive(self, node: int, message: m.Message) -> None:
+        """Handle a message from the current or a former leader on ``node``."""
+        if (
+            self._follows_deliveries(message)
+            if self.held_messages
+            else not self.consumers.is_admitted(message)
+        ):
+            self.held_messages.append((node, message))
+        else:
+            part, handler = _HANDLERS[type(message)]
+            handler(part(self), node, message)
+
+    def resume_deliveries(self) -> None:
+        """Send the deliveries that were held back to their consumers, in order, as far as ``admit`` allows now."""
+        while self.held_messages and self.consumers.is_admitted(self.held_messages[0][1]):
+            node, message = self.held_messages.popleft()
+            part, handler = _HANDLERS[type(message)]
+            handler(part(self), node, message)
+
+    def _follows_deliveries(self, message: m.Message) -> bool:
+        if isinstance(message, m.QueryResponse):
+            return message.request in self.requests.limit_callbacks
+        return isinstance(message, m.Deliver | m.GetResponse | m.ReaderAttached)
+
+    def on_hello(self, node: int, message: m.Hello) -> None:
+        if message.term < self.term:
+            return
+        # Held-back deliveries are not reported as unacked, so the leader sends them again, as if lost in transit.
+        self.held_messages.clear()
+        self.send_buffered()
+        self.leader = node
+        self.crashed = False
+        self.term = message.term
+        self.send(node, m.Resuming(self.group, message.number))
+        # Resend settlements first. Their messages are no longer reported as held, and must not be
+        # redelivered.
+        self.settlements.resend(node)
+        self.consumers.reattach(node)
+        self.publishes.resend()
+        self.consumers.resend_gets(node)
+        self.requests.resend()
+        self.send(node, m.Resumed(self.group, message.term))
+        self.requests.complete_limit_callbacks()
+
+    def leader_lost(self, node: int) -> None:
+        """Buffer all traffic for the next leader if ``node``, now unreachable or deposed, was the leader."""
+        if self.leader == node:
+            self.leader = None
+            self.schedule_flush()
+
+    def on_queue_closed(self, lost: bool = True, crashed: bool = False) -> list[ClientConsumer]:
+        """Fail all pending work after the queue was deleted or has crashed. Return the consumers to cancel.
+
+        Unconfirmed publishes are reported as failed if ``lost`` is true, and are confirmed otherwise.
+        """
+        if crashed and self.leader is not None:
+            self.send(self.leader, m.Disconnected(self.group))
+        self.leader = None
+        self.crashed = crashed
+        self.is_deleted = not crashed
+        self.publishes.on_queue_closed(lost)
+        self.held_messages.clear()
+        canceled = self.consumers.detach_all()
+        self.settlements.on_queue_closed()
+        self.consumers.end_gets()
+        self.requests.on_queue_closed()
+        return canceled
+
+
+_HANDLERS: dict[type[Any], tuple[Callable[[QueueLink], object], Callable[..., None]]] = {
+    m.Hello: (lambda link: link, QueueLink.on_hello),
+    m.Published: (attrgetter("publishes"), LinkPublishes.on_published),
+    m.BatchTruncated: (attrgetter("publishes"), LinkPublishes.on_batch_truncated),
+    m.UnknownOrigin: (attrgetter("publishes"), LinkPublishes.on_unknown_origin),
+    m.SettledTo: (attrgetter("settlements"), LinkSettlements.on_settled_to),
+    m.Attached: (attrgetter("consumers"), LinkConsumers.on_attached),
+    m.ReaderAttached: (attrgetter("consumers"), LinkConsumers.on_reader_attached),
+    m.Deliver: (attrgetter("consumers"), LinkConsumers.on_deliver),
+    m.GetResponse: (attrgetter("consumers"), LinkConsumers.on_get_response),
+    m.QueryResponse: (attrgetter("requests"), LinkRequests.on_query_response),
+    m.Prepared: (attrgetter("requests"), LinkRequests.on_prepared),
+}
+"""The part of a link that handles each type of message, and its method."""

@@ -1,0 +1,324 @@
+"""The consuming part of a link: consumers, their credit, their deliveries and ``basic.get``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.consumers import WINDOW_BYTES
+from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.link_publishes import EXPIRATION_FLAG, FLAGS_OFFSET
+from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT, Start, StreamFilter, parse_offset
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.session.link import QueueLink
+
+WINDOW_MESSAGES = 1024
+"""Maximum number of messages in transit to a consumer that has no prefetch limit."""
+
+
+class LinkedConsumer:
+    """The state of one consumer on its client's node."""
+
+    def __init__(self, consumer: ClientConsumer, *, holder: bool = False) -> None:
+        self.consumer = consumer
+        self.holder = holder
+        self.windowed = not consumer.prefetch
+        self.on_attached: Callable[[bool | None], None] | None = None
+        """Called once with the leader's response to the attach request."""
+        self.order = 0
+        """The consumer's place in the order of subscription, assigned by the leader (see ``messages.Attached``)."""
+        offset = None if holder else consumer.arguments.get(OFFSET_ARGUMENT)
+        self.start = None if offset is None else parse_offset(offset)
+        """Where a stream reader starts, or resumes after a leader change. None for an ordinary consumer."""
+        self.filter = None if offset is None else StreamFilter.from_arguments(consumer.arguments)
+        self.drained = 0
+        """Messages written to the consumer's socket for which no credit has been sent to the leader yet."""
+        self.drained_bytes = 0
+
+
+class LinkConsumers:
+    """Attaches a node's consumers of one queue to its leader, and passes the leader's deliveries on to them."""
+
+    def __init__(
+        self,
+        link: QueueLink,
+        congested: Callable[[ClientConsumer], bool],
+        identify: Callable[[ClientConsumer], bytes],
+        admit: Callable[[ClientConsumer], bool],
+    ) -> None:
+        self._link = link
+        self._is_congested = congested
+        self._identify = identify
+        self._admit = admit
+        self.by_number: dict[int, LinkedConsumer] = {}
+        self.holders: dict[ClientChannel, ClientConsumer] = {}
+        """One pseudo-consumer per channel, which holds all of the channel's unacked ``basic.get`` messages."""
+        self.drained: dict[int, LinkedConsumer] = {}
+        """Consumers that are due more credit once their sockets have room."""
+        self.gets: dict[int, tuple[m.Get, ClientConsumer, Callable[[Delivery | None, int], None]]] = {}
+
+    def attach(
+        self, consumer: ClientConsumer, number: int, on_attached: Callable[[bool | None], None]
+    ) -> None:
+        """Attach a consumer under ``number``, which is unique on this node.
+
+        Calls ``on_attached(in_use)`` with the leader's response, or with None if the queue is deleted first.
+        """
+        consumer.queue = self._link
+        consumer.handle = number
+        linked = LinkedConsumer(consumer)
+        linked.on_attached = on_attached
+        self.by_number[number] = linked
+        if _priority(consumer) < 0:
+            self._link.settlements.stop_delaying_acks()
+        if self._link.leader is not None:
+            self._send_attach(self._link.leader, number, linked, ())
+
+    def _send_attach(self, leader: int, number: int, linked: LinkedConsumer, held: Sequence[int]) -> None:
+        """Register a consumer with the leader. ``held`` lists the positions of its unacked messages."""
+        consumer = linked.consumer
+        if linked.start is not None:
+            credit = WINDOW_MESSAGES if linked.windowed else max(0, consumer.prefetch - consumer.unsettled)
+            linked.drained = linked.drained_bytes = 0
+            self._link.send(
+                leader, m.AttachReader(self._link.group, number, credit, linked.windowed, *linked.start)
+            )
+            return
+        credit = WINDOW_MESSAGES if linked.windowed else max(0, consumer.prefetch - len(held))
+        if consumer.granted_credit is not None:
+            credit = consumer.granted_credit
+        linked.drained = linked.drained_bytes = 0
+        outstanding = to_runs(sorted(held))
+        attach = m.Attach(
+            self._link.group,
+            number,
+            0 if linked.holder else credit,
+            consumer.no_ack,
+            consumer.exclusive,
+            linked.windowed or consumer.granted_credit is not None,
+            linked.on_attached is None,
+            linked.holder,
+            _priority(consumer),
+            linked.order,
+            outstanding[: m.MAX_RUNS],
+            self._identify(consumer),
+        )
+        self._link.send(leader, attach)
+        for start in range(m.MAX_RUNS, len(outstanding), m.MAX_RUNS):
+            self._link.send(leader, m.Held(self._link.group, number, outstanding[start : start + m.MAX_RUNS]))
+
+    def reattach(self, leader: int) -> None:
+        """Register all consumers and their unacked messages with a new leader."""
+        held: dict[ClientConsumer, Sequence[int]] = {}
+        for channel in {linked.consumer.channel for linked in self.by_number.values()}:
+            held.update(channel.outstanding())
+        for number, linked in self.by_number.items():
+            self._send_attach(leader, number, linked, held.get(linked.consumer, ()))
+
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
+        number = consumer_number(consumer)
+        linked = self.by_number.get(number)
+        if linked is None or linked.holder:
+            return
+        self._link.send_buffered()  # Earlier settlements must count under the old limit.
+        linked.windowed = not consumer.prefetch
+        linked.drained = 0
+        prefetch = consumer.prefetch or WINDOW_MESSAGES
+        if linked.start is not None and not linked.windowed:
+            prefetch = max(0, prefetch - consumer.unsettled)
+        granted_credit = consumer.granted_credit
+        # With a shared (global) prefetch, a settlement frees credit for the whole channel, so use a window.
+        limit = (prefetch, linked.windowed) if granted_credit is None else (granted_credit, True)
+        self._link.send_to_leader(m.Limit(self._link.group, number, *limit))
+        if on_applied is not None:
+            self._link.requests.await_limit(on_applied)
+
+    def cancel(self, consumer: ClientConsumer) -> None:
+        """Stop deliveries to ``consumer``. It keeps its unacked messages."""
+        self._link.send_buffered()
+        number = consumer_number(consumer)
+        linked = self.by_number.get(number)
+        if linked is None:
+            return
+        linked.holder = True
+        if not consumer.unsettled or linked.start is not None:
+            self.forget(number)
+        self._link.send_to_leader(m.Detach(self._link.group, number, False))
+
+    def release(self, consumer: ClientConsumer) -> None:
+        """Remove ``consumer`` and requeue its unacked messages."""
+        self._link.send_buffered()
+        number = consumer_number(consumer)
+        had_pending_get = self.gets.pop(number, None) is not None
+        if self.forget(number) or had_pending_get:
+            self._link.send_to_leader(m.Detach(self._link.group, number, True))
+
+    def forget(self, number: int) -> bool:
+        """Remove a consumer, or the pseudo-consumer of ``basic.get``. Return whether it was known."""
+        linked = self.by_number.pop(number, None)
+        if linked is None:
+            return False
+        if self.holders.get(linked.consumer.channel) is linked.consumer:
+            del self.holders[linked.consumer.channel]
+        return True
+
+    def credit_reader(self, number: int, settled: int) -> None:
+        """Return credit for messages that a stream reader has settled. They stay in the queue."""
+        linked = self.by_number.get(number)
+        if settled and linked is not None and not linked.windowed:
+            self._link.send_to_leader(m.Credit(self._link.group, number, settled, 0))
+
+    def send_credit(self) -> None:
+        """Return credit for the consumers whose sockets have drained."""
+        for number, linked in list(self.drained.items()):
+            if self.by_number.get(number) is not linked:
+                del self.drained[number]
+            elif not self._is_congested(linked.consumer):
+                del self.drained[number]
+                self._link.send_to_leader(
+                    m.Credit(self._link.group, number, linked.drained, linked.drained_bytes)
+                )
+                linked.drained = linked.drained_bytes = 0
+
+    def get(self, holder: ClientConsumer, no_ack: bool, done: Callable[[Delivery | None, int], None]) -> None:
+        """Fetch one message for the pseudo-consumer ``holder``, which must have no other ``basic.get`` pending.
+
+        Calls ``done(delivery, remaining message count)``. The delivery is None if the queue is empty.
+        """
+        number = consumer_number(holder)
+        request = m.Get(self._link.group, number, no_ack, self._identify(holder))
+        self.gets[number] = (request, holder, done)
+        self._link.send_buffered()  # The get must see earlier publishes.
+        self._link.send_to_leader(request)
+
+    def cancel_get(self, holder: ClientConsumer) -> None:
+        self.gets.pop(consumer_number(holder), None)
+
+    def hold(self, holder: ClientConsumer) -> None:
+        """Track the ``basic.get`` pseudo-consumer ``holder`` until it has no unacked messages."""
+        if consumer_number(holder) not in self.by_number:
+            self.by_number[consumer_number(holder)] = LinkedConsumer(holder, holder=True)
+            self.holders[holder.channel] = holder
+
+    def resend_gets(self, leader: int) -> None:
+        for get, _, _ in self.gets.values():
+            self._link.send(leader, get)
+
+    def is_admitted(self, message: m.Message) -> bool:
+        """Return False if ``message`` is a delivery that has to wait for a permission check."""
+        if isinstance(message, m.Deliver):
+            linked = self.by_number.get(message.consumer)
+            return linked is None or linked.holder or self._admit(linked.consumer)
+        if isinstance(message, m.GetResponse) and message.consumer in self.gets:
+            return self._admit(self.gets[message.consumer][1])
+        return True
+
+    def on_attached(self, node: int, message: m.Attached) -> None:
+        linked = self.by_number.get(message.consumer)
+        if linked is None:
+            return
+        on_attached, linked.on_attached = linked.on_attached, None
+        linked.order = message.order
+        if on_attached is not None:
+            if message.in_use:
+                del self.by_number[message.consumer]
+            on_attached(message.in_use)
+        elif message.in_use and not linked.holder:
+            self.cancel(linked.consumer)
+            linked.consumer.on_revoked()
+
+    def on_reader_attached(self, node: int, message: m.ReaderAttached) -> None:
+        linked = self.by_number.get(message.consumer)
+        if linked is None:
+            return
+        linked.start = (Start.POSITION, message.position)
+        if linked.on_attached is not None:
+            on_attached, linked.on_attached = linked.on_attached, None
+            on_attached(False)
+
+    def on_deliver(self, node: int, message: m.Deliver) -> None:
+        if node != self._link.leader:
+            return
+        linked = self.by_number.get(message.consumer)
+        if linked is None or linked.holder:
+            self._link.settlements.return_unwanted(message)
+            return
+        batch = _split_deliveries(message.pieces)
+        consumer = linked.consumer
+        if linked.start is not None:
+            linked.start = (Start.POSITION, batch[-1][0] + 1)
+        if linked.windowed:
+            linked.drained += len(batch)
+        for _, _, _, data in message.pieces:
+            linked.drained_bytes += len(data)
+        if linked.drained >= WINDOW_MESSAGES // 4 or linked.drained_bytes >= WINDOW_BYTES // 4:
+            self.drained[message.consumer] = linked
+            self._link.schedule_flush()
+        if linked.filter is not None:
+            matching = [delivery for delivery in batch if linked.filter.matches(delivery[3])]
+            self.credit_reader(message.consumer, len(batch) - len(matching))
+            batch = matching
+        settlements = self._link.settlements
+        if batch:
+            # The publisher may be on another node. One message per batch is enough to notice its TTLs.
+            header = batch[-1][3]
+            if (
+                settlements.delays_acks
+                and len(header) > FLAGS_OFFSET
+                and header[FLAGS_OFFSET] & EXPIRATION_FLAG
+            ):
+                settlements.stop_delaying_acks()
+            consumer.deliver(batch)
+        if settlements.has_scheduled_acks:
+            settlements.reconsider_delayed_acks(consumer, message.consumer)
+
+    def on_get_response(self, node: int, message: m.GetResponse) -> None:
+        if node != self._link.leader:
+            return
+        if message.consumer not in self.gets:
+            if message.pieces:
+                self._link.settlements.return_unwanted(message)
+            return
+        _, _, done = self.gets.pop(message.consumer)
+        deliveries = _split_deliveries(message.pieces)
+        done(deliveries[0] if deliveries else None, message.ready)
+
+    def detach_all(self) -> list[ClientConsumer]:
+        """Remove all consumers after the queue has closed. Return those that must be canceled."""
+        active = [linked for linked in self.by_number.values() if not linked.holder]
+        self.by_number.clear()
+        self.holders.clear()
+        for linked in active:
+            if linked.on_attached is not None:
+                linked.on_attached(None)
+        return [linked.consumer for linked in active if linked.on_attached is None]
+
+    def end_gets(self) -> None:
+        """Answer all gets after the queue has closed."""
+        gets, self.gets = self.gets, {}
+        for _, _, done in gets.values():
+            done(None, 0)
+
+
+def _priority(consumer: ClientConsumer) -> int:
+    """Return ``x-priority``, clamped to the signed 16-bit range of the wire format."""
+    priority = consumer.arguments.get("x-priority", 0)
+    return max(-32768, min(32767, priority)) if isinstance(priority, int) else 0
+
+
+def consumer_number(consumer: ClientConsumer) -> int:
+    number = consumer.handle
+    assert isinstance(number, int)  # noqa: S101  # set by attach and get
+    return number
+
+
+def _split_deliveries(pieces: Sequence[m.Piece]) -> list[Delivery]:
+    batch: list[Delivery] = []
+    for first, redelivered, ends, data in pieces:
+        for position, (route, header, body) in enumerate(entries.split_messages(ends, data), first):
+            batch.append((position, redelivered, route, header, body))
+    return batch

@@ -1,0 +1,171 @@
+"""The settling part of a link: acks, rejections and requeues on their way to the leader."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.client import ClientConsumer, Outcome
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.link_consumers import consumer_number
+from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.session.link import QueueLink
+
+MAX_DELAYED_ACKS = 128
+"""Maximum number of one consumer's acks that wait for ``LinkSettlements.release_acks``."""
+
+_ACK = Outcome.ACK
+
+
+class LinkSettlements:
+    """Collects the settlements of a node's consumers of one queue, and retains them until they are committed."""
+
+    def __init__(self, link: QueueLink, schedule_acks: Callable[[QueueLink], None]) -> None:
+        self._link = link
+        self._schedule_acks = schedule_acks
+        self.settles_first = False
+        """True if acks and rejects are sent to the leader before publishes.
+
+        Set if a deduplication key may be reused once its message is settled.
+        """
+        self.delays_acks = False
+        """True if acks may be collected for a few milliseconds while their consumer has enough credit left.
+
+        The leader then processes one message instead of one for each ack.
+        """
+        self._needs_exact_credit = False
+        self.has_scheduled_acks = False
+        self.pending: dict[tuple[int, Outcome], list[int]] = {}
+        """The positions that have not been sent yet, by consumer number and outcome."""
+        self.is_due = False
+        """True if ``pending`` must be sent with the next flush."""
+        self._number = 0
+        self.unconfirmed: deque[m.Settle | m.CommitSettled] = deque()
+        self._waiters: dict[int, Callable[[bool], None]] = {}
+        """The callbacks of ``commit``, by the number of their ``CommitSettled``."""
+
+    def configure(self, settings: QueueSettings) -> None:
+        """Apply the queue's settings."""
+        self.settles_first = settings.deduplication is not None
+        self.delays_acks = settings.is_independent_of_acks and not self._needs_exact_credit
+
+    def stop_delaying_acks(self) -> None:
+        """Send all acks at once from now on.
+
+        A delayed ack hides credit from the leader. It would then expire a message with a TTL of 0, or assign
+        it to a consumer with a lower priority, although the acking consumer has room for it.
+        """
+        self._needs_exact_credit = True
+        self.delays_acks = False
+        self._expedite()
+
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
+        if OFFSET_ARGUMENT in consumer.arguments:
+            self._link.consumers.credit_reader(consumer_number(consumer), len(positions))
+            return
+        key = (consumer_number(consumer), outcome)
+        pending = self.pending.setdefault(key, [])
+        pending += positions
+        if not (outcome is _ACK and self.delays_acks and _can_acks_wait(consumer, len(pending))):
+            self._expedite()
+        elif not self.has_scheduled_acks:
+            self.has_scheduled_acks = True
+            self._schedule_acks(self._link)
+
+    def commit(self, done: Callable[[bool], None]) -> None:
+        """See ``client.Queue.commit_settlements``."""
+        if self._link.crashed or self._link.is_deleted:
+            done(self._link.is_deleted)
+            return
+        self._link.send_buffered()
+        self._number += 1
+        message = m.CommitSettled(self._link.group, self._number)
+        self.unconfirmed.append(message)
+        self._waiters[message.number] = done
+        self._link.send_to_leader(message)
+
+    def release_acks(self) -> None:
+        """Send the delayed acks with the next ``flush``."""
+        self.has_scheduled_acks = False
+        self._expedite()
+
+    def _expedite(self) -> None:
+        if self.pending:
+            self.is_due = True
+            if not self._link.is_flush_scheduled:  # This saves a call for each ack.
+                self._link.schedule_flush()
+
+    def reconsider_delayed_acks(self, consumer: ClientConsumer, number: int) -> None:
+        """Send a consumer's delayed acks if a delivery has used up too much of its credit."""
+        delayed = self.pending.get((number, _ACK))
+        if delayed and not _can_acks_wait(consumer, len(delayed)):
+            self._expedite()
+
+    def send_pending(self) -> None:
+        settling, self.pending = self.pending, {}
+        self.is_due = False
+        consumers = self._link.consumers
+        for (number, outcome), positions in settling.items():
+            settled = _sorted_runs(positions)
+            for start in range(0, len(settled), m.MAX_RUNS):
+                self._number += 1
+                part = settled[start : start + m.MAX_RUNS]
+                message = m.Settle(self._link.group, self._number, number, outcome, part)
+                # Requeues need no resending: the next leader requeues every message that is not reported as
+                # held.
+                if outcome in (Outcome.ACK, Outcome.REJECT):
+                    self.unconfirmed.append(message)
+                self._link.send_to_leader(message)
+            linked = consumers.by_number.get(number)
+            if linked is not None and linked.holder and not linked.consumer.unsettled:
+                consumers.forget(number)
+
+    def return_unwanted(self, message: m.Deliver | m.GetResponse) -> None:
+        """Requeue deliveries that were in transit when their consumer left or their get timed out."""
+        self._number += 1
+        unsent_runs = [(first, first + len(ends)) for first, _, ends, _ in message.pieces]
+        self._link.send_to_leader(
+            m.Settle(self._link.group, self._number, message.consumer, Outcome.UNSENT, unsent_runs)
+        )
+
+    def resend(self, leader: int) -> None:
+        """Send all uncommitted settlements to a new leader."""
+        for settlement in self.unconfirmed:
+            self._link.send(leader, settlement)
+
+    def on_settled_to(self, node: int, message: m.SettledTo) -> None:
+        waiting = self.unconfirmed
+        while waiting and waiting[0].number <= message.number:
+            number = waiting.popleft().number
+            if number in self._waiters:
+                self._waiters.pop(number)(True)
+
+    def on_queue_closed(self) -> None:
+        """Answer the callers of ``commit``."""
+        waiters, self._waiters = self._waiters, {}
+        for on_settled in waiters.values():
+            on_settled(self._link.is_deleted)
+
+
+def _can_acks_wait(consumer: ClientConsumer, count: int) -> bool:
+    """Return whether the leader can keep delivering to ``consumer`` as usual without its last ``count`` acks."""
+    # With arguments such as a priority, the exact credit decides which consumer gets a message.
+    if consumer.granted_credit is not None or consumer.is_get_holder or consumer.arguments:
+        return False
+    return count < MAX_DELAYED_ACKS and (
+        not consumer.prefetch or 2 * (consumer.unsettled + count) <= consumer.prefetch
+    )
+
+
+def _sorted_runs(positions: list[int]) -> list[entries.Run]:
+    """Return the ranges of ``positions``, which is sorted in place."""
+    positions.sort()
+    if positions and positions[-1] - positions[0] + 1 == len(positions) == len(set(positions)):
+        return [(positions[0], positions[-1] + 1)]
+    return to_runs(positions)

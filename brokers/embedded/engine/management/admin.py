@@ -1,0 +1,291 @@
+"""Control API methods for users, permissions, virtual hosts, policies and topology.
+
+Names and validation follow RabbitMQ's management API. The methods act on behalf of operators, so the permissions of
+broker users do not apply, except to a topology change that names an ``actor``.
+"""
+
+from __future__ import annotations
+
+import secrets
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control import definition_rows as rows
+from brokers.embedded.engine.control.message_codec import parse_table
+from brokers.embedded.engine.control.protocol import as_bad_params, bad_params
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.core.metadata.passwords import SALT_BYTES, hash_password, verify_password
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.management.base import ManagementApi
+from brokers.embedded.engine.management.definitions import permission_rows, topic_permission_rows
+from brokers.embedded.engine.node.cluster.rpc import Api, check_exists
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+
+
+class DefinitionsApi(Api, ABC):
+    """The methods that validate and change definitions. A subclass decides how a change takes effect."""
+
+    @abstractmethod
+    async def _commit(self, command: commands.Command) -> Row:
+        """Apply ``command`` and return its result value. Raise ControlError if it is rejected."""
+
+    @abstractmethod
+    async def _execute(self, command: api.VhostCommand[Any], method: m.Method) -> m.Method | None:
+        """Execute an AMQP method as a client would, with the permissions of any ``actor``, and return the reply."""
+
+    # -- users and permissions ------------------------------------------------------------------------
+
+    async def do_set_user(self, command: api.SetUser) -> api.Created:
+        name, password, password_hash = command.name, command.password, command.password_hash
+        if not name or "\0" in name or name == CONSOLE_USER:
+            raise bad_params(f"{name!r} is not a valid user name")
+        if password is not None:
+            if not password:
+                raise bad_params(
+                    "the password must not be empty; omit it to create a user without a password"
+                )
+            password_hash = self._hash_password(name, password)
+        with as_bad_params():
+            change = commands.set_user(name, password_hash, command.tags, command.limits or None)
+        return await self._create(change)
+
+    async def _create(self, change: commands.Command) -> api.Created:
+        return {"created": bool((await self._commit(change)).get("created"))}
+
+    def _hash_password(self, name: str, password: str) -> str:
+        # A new hash closes the user's connections, and provisioning tools set the same password on every run.
+        user = self._state.users.get(name)
+        if user and verify_password(password, user.password_hash):
+            return user.password_hash
+        return hash_password(password, secrets.token_bytes(SALT_BYTES))
+
+    async def do_set_user_limits(self, command: api.SetUserLimits) -> None:
+        await self._commit(commands.set_user_limits(command.user, command.limits))
+
+    async def do_delete_user(self, command: api.DeleteUser) -> None:
+        await self._commit(commands.delete_user(command.name))
+
+    async def do_list_permissions(self, command: api.ListPermissions) -> list[rows.Permission]:
+        return [rows.Permission(**row) for row in permission_rows(self._state) if _matches(row, command)]
+
+    async def do_set_permissions(self, command: api.SetPermissions) -> api.Created:
+        user, vhost = command.user, command.vhost
+        is_new = vhost not in self._state.permissions.get(user, {})
+        await self._commit(
+            commands.set_permissions(user, vhost, command.configure, command.write, command.read)
+        )
+        return {"created": is_new}
+
+    async def do_delete_permissions(self, command: api.DeletePermissions) -> api.Existed:
+        user, vhost = command.user, command.vhost
+        existed = vhost in self._state.permissions.get(user, {})
+        # Commit in any case: this node may not have applied the grant yet.
+        await self._commit(commands.clear_permissions(user, vhost))
+        return {"existed": existed}
+
+    async def do_list_topic_permissions(
+        self, command: api.ListTopicPermissions
+    ) -> list[rows.TopicPermission]:
+        return [
+            rows.TopicPermission(**row)
+            for row in topic_permission_rows(self._state)
+            if _matches(row, command)
+        ]
+
+    async def do_set_topic_permissions(self, command: api.SetTopicPermissions) -> api.Created:
+        user, vhost = command.user, command.vhost
+        is_new = vhost not in self._state.topic_permissions.get(user, {})
+        await self._commit(
+            commands.set_topic_permissions(user, vhost, command.exchange, command.write, command.read)
+        )
+        return {"created": is_new}
+
+    async def do_delete_topic_permissions(self, command: api.DeleteTopicPermissions) -> api.Existed:
+        user, vhost = command.user, command.vhost
+        existed = vhost in self._state.topic_permissions.get(user, {})
+        await self._commit(commands.clear_topic_permissions(user, vhost, command.exchange))
+        return {"existed": existed}
+
+    # -- vhosts ---------------------------------------------------------------------------------------
+
+    async def do_set_vhost(self, command: api.SetVhost) -> api.Created:
+        # Some RabbitMQ releases export "undefined" for a vhost that has no default.
+        queue_type = "" if command.default_queue_type == "undefined" else command.default_queue_type
+        with as_bad_params():
+            change = commands.set_vhost(command.name, command.description or "", command.tags, queue_type)
+        return await self._create(change)
+
+    async def do_set_tracing(self, command: api.SetTracing) -> None:
+        await self._commit(commands.set_tracing(self._vhost(command.vhost).name, command.on))
+
+    async def do_set_deletion_protection(self, command: api.SetDeletionProtection) -> None:
+        await self._commit(commands.set_deletion_protection(self._vhost(command.vhost).name, command.on))
+
+    async def do_delete_vhost(self, command: api.DeleteVhost) -> None:
+        await self._commit(commands.delete_vhost(self._vhost(command.name).name))
+
+    async def do_set_vhost_limits(self, command: api.SetVhostLimits) -> None:
+        vhost = self._vhost(command.vhost)
+        merged = {**vhost.limits, **command.limits}
+        limits = {name: value for name, value in merged.items() if value is not None}
+        await self._commit(commands.set_vhost_limits(vhost.name, limits))
+
+    # -- global parameters ----------------------------------------------------------------------------
+
+    async def do_set_global_parameter(self, command: api.SetGlobalParameter) -> api.Created:
+        with as_bad_params():
+            change = commands.set_global_parameter(command.name, command.value)
+        return await self._create(change)
+
+    async def do_delete_global_parameter(self, command: api.DeleteGlobalParameter) -> None:
+        await self._commit(commands.delete_global_parameter(command.name))
+
+    # -- policies -------------------------------------------------------------------------------------
+
+    async def do_set_policy(self, command: api.SetPolicy) -> api.Created:
+        return await self._put_policy(command, operator=False)
+
+    async def do_set_operator_policy(self, command: api.SetOperatorPolicy) -> api.Created:
+        return await self._put_policy(command, operator=True)
+
+    async def _put_policy(self, command: api.SetPolicy, operator: bool) -> api.Created:
+        definition = parse_table(command.definition, "definition")
+        policy = Policy(command.name, command.pattern, command.apply_to, command.priority, definition)
+        vhost = self._vhost(command.vhost)
+        is_new = policy.name not in (vhost.operator_policies if operator else vhost.policies)
+        await self._commit(commands.set_policy(vhost.name, policy, operator))
+        return {"created": is_new}
+
+    async def do_delete_policy(self, command: api.DeletePolicy) -> None:
+        await self._commit(commands.delete_policy(self._vhost(command.vhost).name, command.name))
+
+    async def do_delete_operator_policy(self, command: api.DeleteOperatorPolicy) -> None:
+        await self._commit(commands.delete_policy(self._vhost(command.vhost).name, command.name, True))
+
+    # -- topology -------------------------------------------------------------------------------------
+
+    async def do_declare_queue(self, command: api.DeclareQueue) -> api.Declared:
+        arguments = parse_table(command.arguments, "arguments")
+        method = m.QueueDeclare(
+            command.name, durable=command.durable, auto_delete=command.auto_delete, arguments=arguments
+        )
+        reply = await self._execute(command, _check_encodable(method))
+        return {"name": reply.queue if isinstance(reply, m.QueueDeclareOk) else command.name}
+
+    async def do_delete_queue(self, command: api.DeleteQueue) -> api.Removed:
+        check_exists(self._vhost(command.vhost), queue=command.name)
+        method = m.QueueDelete(command.name, if_unused=command.if_unused, if_empty=command.if_empty)
+        reply = await self._execute(command, method)
+        return {"messages": reply.message_count if isinstance(reply, m.QueueDeleteOk) else 0}
+
+    async def do_purge_queue(self, command: api.PurgeQueue) -> api.Removed:
+        reply = await self._execute(command, m.QueuePurge(queue=command.name))
+        return {"messages": reply.message_count if isinstance(reply, m.QueuePurgeOk) else 0}
+
+    async def do_declare_exchange(self, command: api.DeclareExchange) -> None:
+        method = m.ExchangeDeclare(
+            exchange=command.name,
+            type=command.type,
+            durable=command.durable,
+            auto_delete=command.auto_delete,
+            internal=command.internal,
+            arguments=parse_table(command.arguments, "arguments"),
+        )
+        await self._execute(command, _check_encodable(method))
+
+    async def do_delete_exchange(self, command: api.DeleteExchange) -> None:
+        await self._execute(command, m.ExchangeDelete(exchange=command.name, if_unused=command.if_unused))
+
+    async def do_bind(self, command: api.Bind) -> None:
+        await self._execute(command, _check_encodable(_binding_method(command, m.QueueBind, m.ExchangeBind)))
+
+    async def do_unbind(self, command: api.Unbind) -> None:
+        await self._execute(command, _binding_method(command, m.QueueUnbind, m.ExchangeUnbind))
+
+
+class AdminApi(ManagementApi, DefinitionsApi):
+    """Administrative methods.
+
+    ``connections("vhosts")`` and ``connections("users")`` count connections cluster-wide.
+    """
+
+    def __init__(
+        self, cluster: ClusterLayer, messaging: MessagingLayer, connections: Callable[[str], Counter[str]]
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._connections = connections
+
+    async def do_list_users(self, command: api.ListUsers) -> list[rows.User]:
+        connections = self._connections("users")
+        return [
+            rows.User(
+                name=user.name,
+                tags=user.tags,
+                has_password=bool(user.password_hash),
+                connections=connections[user.name],
+                limits=self._state.user_limits.get(user.name, {}),
+            )
+            for user in self._state.users.values()
+        ]
+
+    async def do_list_vhosts(self, command: api.ListVhosts) -> list[rows.VHost]:
+        connections = self._connections("vhosts")
+        return [
+            rows.VHost(
+                name=vhost.name,
+                description=vhost.description,
+                tags=vhost.tags,
+                limits=vhost.limits,
+                tracing=vhost.tracing,
+                default_queue_type=vhost.default_queue_type or self._broker.default_queue_type,
+                queues=len(vhost.queues),
+                is_protected=vhost.is_protected,
+                connections=connections[vhost.name],
+            )
+            for vhost in self._state.application_vhosts()
+        ]
+
+    async def do_check_vhost(self, command: api.CheckVhost) -> None:
+        self._vhost(command.vhost)
+
+    async def _commit(self, command: commands.Command) -> Row:
+        return await self._committer.commit(command)
+
+    async def _execute(self, command: api.VhostCommand[Any], method: m.Method) -> m.Method | None:
+        vhost = self._vhost(command.vhost).name
+        user = None if command.actor is None or command.actor.is_tool else command.actor.user
+        if user is not None:
+            self._metadata.check_open(user, vhost)
+        reply: m.Method | None = await self._committer.await_result(
+            lambda done: self._broker.administer(vhost, method, done, principal=user)
+        )
+        return reply
+
+
+def _check_encodable(method: m.Method) -> m.Method:
+    """Return the AMQP method unchanged. Raise ControlError if it cannot be encoded, as with an overlong name."""
+    with as_bad_params():
+        m.encode(method)
+    return method
+
+
+def _matches(permission: Row, query: api.PermissionsQuery[Any]) -> bool:
+    return query.user in (None, permission["user"]) and query.vhost in (None, permission["vhost"])
+
+
+def _binding_method(
+    command: api.Bind,
+    queue: type[m.QueueBind] | type[m.QueueUnbind],
+    exchange: type[m.ExchangeBind] | type[m.ExchangeUnbind],
+) -> m.Method:
+    source, destination, key = command.source, command.destination, command.routing_key
+    binding_arguments = parse_table(command.arguments, "arguments")
+    if command.kind == "queue":
+        return queue(queue=destination, exchange=source, routing_key=key, arguments=binding_arguments)
+    return exchange(destination=destination, source=source, routing_key=key, arguments=binding_arguments)

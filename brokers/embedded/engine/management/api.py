@@ -1,0 +1,205 @@
+"""The entry point of a node's control API, which the console and the CLI call."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable
+
+from brokers.embedded.engine import __version__
+from brokers.embedded.engine.control import api, protocol
+from brokers.embedded.engine.control.protocol import ControlError, conflict, not_found
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.text_codes import TextCode, coded_text
+from brokers.embedded.engine.core.raft.types import ChangeRefused
+from brokers.embedded.engine.management.api_changes import RecordedCalls
+from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
+from brokers.embedded.engine.management.cluster_view import ClusterRows
+from brokers.embedded.engine.management.exchange_traffic import TrafficApi
+from brokers.embedded.engine.management.nodes import NodesApi
+from brokers.embedded.engine.node.cluster.draining import Draining
+from brokers.embedded.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_KEY, Machines
+from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
+from brokers.embedded.engine.node.cluster.peers import JSON
+from brokers.embedded.engine.node.cluster.rpc import queue_of
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.listeners.tls import RELOAD_INTERVAL_S
+from brokers.embedded.engine.node.queues.scrub import Scrub, digest
+from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
+
+TRANSFER_TIMEOUT_S = 5.0
+"""Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
+RESTART_DELAY_S = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+class NodeApi(ManagementApi):
+    """Implements ``ControlApi`` and the general methods, and runs the node's background maintenance."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
+        machines: Machines,
+        draining: Draining,
+        view: ClusterRows,
+        nodes: NodesApi,
+        scrub: Scrub,
+        surplus: SurplusReplicas,
+        shutdown: Callable[[], None],
+        traffic: TrafficApi,
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._machines = machines
+        self._draining = draining
+        self.view = view
+        self.call = RecordedCalls(self._metadata, self._calls, self._broker.activity).call
+        self.watch = view.watch
+        self._nodes = nodes
+        self._scrub = scrub
+        self._surplus = surplus
+        self._shutdown = shutdown
+        self._traffic = traffic
+
+    async def run(self) -> None:
+        """Refresh the node and queue statistics and run the periodic maintenance checks until canceled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(_run_periodically(self.view.run, RESTART_DELAY_S))
+            tasks.create_task(_run_periodically(self._traffic.sample, RESTART_DELAY_S))
+            tasks.create_task(_run_periodically(self._nodes.check, 0.5))
+            tasks.create_task(_run_periodically(self._scrub.check, 0.5))
+            tasks.create_task(_run_periodically(self._surplus.check, 2.0))
+            if self._listener_config.tls is not None:
+                tasks.create_task(_run_periodically(self._listener_config.tls.reload, RELOAD_INTERVAL_S))
+
+    # -- methods --------------------------------------------------------------------------------------
+
+    async def do_ping(self, command: api.Ping) -> api.Pong:
+        return {"node": self._local.me.name, "version": __version__}
+
+    async def do_cluster_info(self, command: api.GetClusterInfo) -> api.ClusterInfo:
+        live_nodes = self._directory.live_nodes()
+        return {
+            "id": self._state.cluster,
+            "name": self._state.cluster_name(self._local.cluster_name),
+            "nodes": {node.name: node.id in live_nodes for node in self._state.nodes.values()},
+        }
+
+    async def do_snapshot(self, command: api.GetSnapshot) -> api.Snapshot:
+        self.view.refresh()
+        return self.view.snapshot() if command.queues else {**self.view.status(), "queues": []}
+
+    async def do_queue(self, command: api.GetQueue) -> Row:
+        info = queue_of(self._state, command)
+        self.view.refresh([info.group])
+        return self.view.row_of_queue(info)
+
+    async def do_queue_at_leader(self, command: api.GetQueueAtLeader, queue: LeaderQueue) -> Row:
+        self.view.refresh_queue(queue.info.group)
+        return self.view.row_of_queue(queue.info)
+
+    async def do_sync_queues(self, command: api.SyncQueues) -> api.Synced:
+        return {"sequence": await self.view.sync_queues()}
+
+    async def do_digest(self, command: api.GetDigest) -> Row:
+        info = queue_of(self._state, command)
+        replica = self._queues.replicas.get(info.group)
+        if replica is None:
+            raise not_found(f"{self._local.me.name} has no replica of {info.name!r}")
+        return digest(replica)
+
+    async def do_shutdown(self, command: api.Shutdown) -> None:
+        self._shutdown()
+
+    async def do_transfer_leadership(
+        self, command: api.TransferLeadership, queue: LeaderQueue
+    ) -> api.Transferred:
+        info, target = queue.info, command.target
+        if not info.replicas:
+            raise conflict(f"queue {info.name!r} is transient and has no replicas")
+        status = self._replication.multi.status(info.group)
+        voters = [f for f in status.followers if f.node in status.membership.voters]
+        if target is None:
+            preferred = self._draining.choose_successor(status)
+            best = next((f for f in voters if f.node == preferred), None)
+        else:
+            best = next((f for f in voters if self._directory.node_name(f.node) == target), None)
+            if target == self._local.me.name:
+                raise conflict(coded_text(TextCode.ALREADY_LEADER, node=target, name=repr(info.name)))
+        if best is None or not best.reachable:
+            code = TextCode.NO_TRANSFER_TARGET if target is None else TextCode.TRANSFER_TARGET_UNREACHABLE
+            raise conflict(coded_text(code, name=repr(info.name), node=target or ""))
+        if best.node in self._state.draining:
+            raise conflict(coded_text(TextCode.TRANSFER_TARGET_DRAINED, node=target))
+        if best.node in self._queues.fences.fenced_nodes(info.group):
+            raise conflict(
+                f"the replica on {target} is fenced (it stopped applying entries) after an error; see the "
+                "log of that node"
+            )
+        if command.if_caught_up and best.lag > MAX_CAUGHT_UP_LAG:
+            raise conflict(coded_text(TextCode.TRANSFER_TARGET_LAGGING, node=target, lag=best.lag))
+        elected: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
+
+        def on_hello(node: int, term: int) -> None:
+            # A leader announcement from this node means that the transfer was aborted.
+            if node != self._local.me.id and not elected.done():
+                elected.set_result((node, term))
+
+        self._queues.on_hello[info.group] = on_hello
+        started_at = self._scheduler.now()
+        try:
+            self._replication.multi.transfer(info.group, best.node)
+            self._scheduler.wake()
+            async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+                leader, term = await elected
+        except ChangeRefused as refused:
+            raise conflict(str(refused)) from refused
+        except TimeoutError:
+            is_still_leader = self._replication.multi.is_leader(info.group)
+            raise ControlError(
+                protocol.CONFLICT if is_still_leader else protocol.TIMEOUT,
+                coded_text(
+                    TextCode.TRANSFER_TIMED_OUT,
+                    node=self._directory.node_name(best.node),
+                    seconds=f"{TRANSFER_TIMEOUT_S:g}",
+                ),
+            ) from None
+        finally:
+            self._queues.on_hello.pop(info.group, None)
+        unavailable_ms = round((self._scheduler.now() - started_at) * 1000, 1)
+        report = {"failover": info.group, "unavailable_ms": unavailable_ms}
+        self._peers.send(leader, JSON, [json.dumps(report).encode()], JSON)
+        self._peers.flush()
+        return {
+            "from": self._local.me.name,
+            "to": self._directory.node_name(leader),
+            "unavailable_ms": unavailable_ms,
+            "term": term,
+        }
+
+    # -- messages from peers --------------------------------------------------------------------------
+
+    def on_json(self, node: int, data: bytes) -> None:
+        """Dispatch a peer's JSON message: an RPC, a membership notice or a statistics report."""
+        with self.view.budget.work():
+            message = json.loads(data)
+            if self._calls.receive(node, message):
+                return
+            if MEMBERS_KEY in message:
+                self._machines.on_members(message[MEMBERS_KEY])
+            elif REMOVED_KEY in message:
+                self._machines.on_removed()
+            else:
+                self.view.on_report(node, message)
+
+
+async def _run_periodically(check: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    """Run ``check`` repeatedly and log its errors: background work must not stop the node."""
+    while True:
+        try:
+            await check()
+        except Exception:
+            _log.exception("background task %s failed and will be retried", check.__qualname__)
+        await asyncio.sleep(interval_s)

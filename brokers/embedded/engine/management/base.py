@@ -1,0 +1,97 @@
+"""The base classes of the handlers and the statistics, which build on both layers of a node."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import ControlError, Params, no_quorum
+from brokers.embedded.engine.control.text_codes import TextCode, coded_text
+from brokers.embedded.engine.node.cluster.rpc import Api, Committer, Handler, queue_of
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.metadata.topology import QueueInfo
+    from brokers.embedded.engine.core.session.leader import QueueLeader
+    from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+    from brokers.embedded.engine.node.queues.replicas import QueueReplica
+
+NEW_LEADER_TIMEOUT_S: Final = 3.0
+"""How long to wait for a new leader when the leader is lost during a call."""
+POLL_INTERVAL_S: Final = 0.02
+
+waiting_since: ContextVar[float] = ContextVar("waiting_since")
+"""The loop time at which the current task's command began to wait for current metadata."""
+
+
+class Component:
+    """Holds the parts of the node's layers."""
+
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._clock = cluster.clock
+        self._metadata = cluster.metadata
+        self._replication = cluster.replication
+        self._peers = cluster.peers
+        self._directory = cluster.directory
+        self._lease = cluster.lease
+        self._calls = cluster.calls
+        self._listener_config = messaging.listener_config
+        self._sockets = messaging.sockets
+        self._broker = messaging.broker
+        self._alarms = messaging.alarms
+        self._queues = messaging.queues
+        self._committer = Committer(cluster.scheduler, messaging.broker)
+
+
+class LeaderQueue(NamedTuple):
+    """A queue, or the internal queue of a delayed exchange, that this node leads."""
+
+    info: QueueInfo
+    replica: QueueReplica
+    leader: QueueLeader
+
+
+class ManagementApi(Component, Api):
+    """Runs handlers where and when their commands require.
+
+    The handler of a command that runs on the ``queue leader`` also receives the ``LeaderQueue``.
+    """
+
+    async def _dispatch(self, command: api.Command[Any], params: Params, handler: Handler) -> object:
+        if command.needs_current_metadata:
+            waiting_since.set(self._scheduler.now())
+            await self._committer.await_result(self._broker.await_lease)
+        if command.runs_on == "queue leader" and isinstance(command, api.QueueCommand):
+            return await self._run_at_leader(command, params, handler)
+        return await super()._dispatch(command, params, handler)
+
+    async def _run_at_leader(
+        self, command: api.QueueCommand[Any], params: Params, handler: Handler
+    ) -> object:
+        """Call ``handler`` if this node is the leader, and otherwise forward the call to the leader.
+
+        A retryable call is sent to the next leader if the leader is lost before it replies.
+        """
+        deadline = 0.0
+        while True:
+            info = queue_of(self._state, command)
+            replica = self._queues.replicas.get(info.group)
+            if replica is not None and replica.leader is not None:
+                return command.encode_result(
+                    await handler(command, LeaderQueue(info, replica, replica.leader))
+                )
+            leader = self._queues.leader_of(info.group)
+            if leader in self._peers.links:
+                try:
+                    # Unparsed, because the caller and the leader may know fields that this node does not.
+                    return await self._calls.forward(leader, command.method, params)
+                except ControlError:
+                    if leader in self._peers.links or not api.is_retryable(command.method):
+                        raise
+                    deadline = deadline or self._scheduler.now() + NEW_LEADER_TIMEOUT_S
+            if self._scheduler.now() >= deadline:
+                raise no_quorum(coded_text(TextCode.NO_LEADER, name=repr(info.name)))
+            await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,0 +1,177 @@
+"""Lists all connections, channels or consumers for the management API, a bounded batch per call.
+
+Connection and channel rows extend those of ``clients``. Every row has the ``address`` of its connection, in the
+form ``peer:port -> local:port``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import to_builtins
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.amqp.connection import ConnectionState
+from brokers.embedded.engine.core.messages.table_values import arguments_to_json
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.management.base import ManagementApi
+from brokers.embedded.engine.management.clients import ClientRows, Meter, channel_row, connection_row
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.pacing import Pacer
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.amqp.channel import Channel
+    from brokers.embedded.engine.core.amqp.consumer import Consumer
+    from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
+    from brokers.embedded.engine.node.listeners.consumer_timeouts import AckTimeouts
+
+BATCH_SIZE = 250
+"""A node's batch ends with the connection that brings it to this many rows."""
+
+
+class ClientDetailsApi(ManagementApi):
+    """The cursor of a listing maps each node ID to the serial number of the last connection that was listed."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
+        ack_timeouts: AckTimeouts,
+        client_rows: ClientRows,
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._ack_timeouts = ack_timeouts
+        self._client_rows = client_rows
+
+    async def do_client_details(self, command: api.ListClientDetails) -> api.ClientBatch:
+        answers, unresponsive = await self._calls.call_all(api.ClientDetailsHere.from_row(command))
+        return {
+            "rows": [row for answer in answers.values() for row in answer["rows"]],
+            "next": {str(node): last for node, answer in answers.items() if (last := answer["last"])},
+            "silent": unresponsive,
+        }
+
+    async def do_client_details_here(self, command: api.ClientDetailsHere) -> api.LocalClientBatch:
+        kind, cursor, me = command.kind, command.after, str(self._local.me.id)
+        if cursor and me not in cursor:
+            return {"rows": [], "last": None}
+        queue = command.queue
+        batch, size, last = [], 0, None
+        async for socket in self._matching(command, cursor.get(me, 0)):
+            if row_count := _row_count(socket, kind, queue):
+                batch.append(socket)
+                size += row_count
+            if size >= BATCH_SIZE:
+                last = _serial(socket)
+                break
+        if kind == "consumers":
+            return {"rows": await self._consumer_rows(batch, queue), "last": last}
+        rows = []
+        async for socket, meter in self._client_rows.measure(lambda: filter(_is_open, batch)):
+            if kind == "connections":
+                rows.append(self._connection_row(socket, meter))
+            else:
+                rows += [
+                    self._channel_row(socket, channel, meter)
+                    for channel in socket.connection.channels.values()
+                ]
+        return {"rows": rows, "last": last}
+
+    async def _matching(self, command: api.ClientDetailsHere, after: int) -> AsyncIterator[AmqpSocket]:
+        """Yield the matching connections in the order in which they were opened."""
+        pacer = Pacer()
+        for socket in list(self._sockets.by_connection.values()):
+            await pacer.pace()
+            connection = socket.connection
+            if (
+                command.address in ("", connection.peer)
+                and command.id in ("", socket.id)
+                and command.vhost in ("", connection.vhost)
+                and command.user in ("", connection.user)
+                and _is_open(socket)
+                and _serial(socket) > after
+            ):
+                yield socket
+
+    def _connection_row(self, socket: AmqpSocket, meter: Meter) -> Row:
+        connection = socket.connection
+        return {
+            **to_builtins(connection_row(self._local.me.name, socket, meter)),
+            "address": connection.peer,
+            "client_properties": arguments_to_json(connection.client_properties),
+            "channel_max": connection.channel_max,
+            "frame_max": connection.frame_max,
+            "tls_session": socket.tls_session,
+            "unsent_bytes": socket.unsent_bytes,
+        }
+
+    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: Meter) -> Row:
+        tx = channel.tx
+        return {
+            **to_builtins(channel_row(self._local.me.name, socket, channel, meter)),
+            "address": socket.connection.peer,
+            "uncommitted_messages": 0 if tx is None else len(tx.publishes),
+            "uncommitted_acks": 0 if tx is None else tx.settlement_count,
+        }
+
+    async def _consumer_rows(self, sockets: list[AmqpSocket], queue: str) -> list[Row]:
+        consumers = [consumer for socket in sockets for consumer in _consumers(socket, queue)]
+        settings = (self._queues.settings(_group(consumer)) for consumer in consumers)
+        active = {}
+        if any(queue_settings is not None and queue_settings.single_active for queue_settings in settings):
+            answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
+            active = {group: (node, handle) for answer in answers.values() for group, node, handle in answer}
+        return [self._consumer_row(consumer, active.get(_group(consumer))) for consumer in consumers]
+
+    def _consumer_row(self, consumer: Consumer, single_active: tuple[int, int] | None) -> Row:
+        connection = consumer.channel.connection
+        is_active = single_active == (self._local.me.id, consumer.handle)
+        return {
+            "address": connection.peer,
+            "node": self._local.me.name,
+            "user": connection.user,
+            "vhost": connection.vhost,
+            "channel": consumer.channel.number,
+            "tag": consumer.tag,
+            "queue": consumer.queue.name,
+            "no_ack": consumer.no_ack,
+            "exclusive": consumer.exclusive,
+            "prefetch": consumer.own_prefetch,
+            "arguments": arguments_to_json(consumer.arguments),
+            "timeout_ms": self._ack_timeouts.timeout_of(consumer),
+            "activity": "up" if single_active is None else "single_active" if is_active else "waiting",
+        }
+
+
+def _is_open(socket: AmqpSocket) -> bool:
+    """Return whether the socket belongs to an application that has opened a virtual host and is being served."""
+    connection = socket.connection
+    return (
+        connection.state is ConnectionState.RUNNING
+        and not connection.is_close_pending
+        and connection.vhost not in ("", CONSOLE_VHOST)
+    )
+
+
+def _serial(socket: AmqpSocket) -> int:
+    return int(socket.id.rpartition("-")[2])
+
+
+def _group(consumer: Consumer) -> int:
+    """Return the Raft group ID of the consumer's queue, or 0 for direct reply-to, which has no queue."""
+    return getattr(consumer.queue, "group", 0)
+
+
+def _row_count(socket: AmqpSocket, kind: str, queue: str) -> int:
+    if kind == "consumers":
+        return sum(1 for _ in _consumers(socket, queue))
+    return len(socket.connection.channels) if kind == "channels" else 1
+
+
+def _consumers(socket: AmqpSocket, queue: str) -> Iterator[Consumer]:
+    for channel in socket.connection.channels.values():
+        for consumer in channel.consumers.values():
+            # ``queue`` is unset while the broker has not accepted the subscription.
+            if hasattr(consumer, "queue") and queue in ("", consumer.queue.name):
+                yield consumer

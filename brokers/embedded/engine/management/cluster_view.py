@@ -1,0 +1,514 @@
+"""The cluster view: the current statistics of all nodes and queues, one versioned row (JSON object) for each.
+
+It is built from this node's statistics and its peers' reports. Nodes send each other only the rows that changed,
+and watchers (clients of the ``watch`` method) receive only the changes since their last update.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Reversible
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from itertools import islice, takewhile
+from typing import Any
+
+from brokers.embedded.engine.control import api, rows
+from brokers.embedded.engine.control.protocol import Params, validate
+from brokers.embedded.engine.control.rows import QueueState, ReplicaRole, Row
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.management.base import Component
+from brokers.embedded.engine.management.node_stats import Statistics
+from brokers.embedded.engine.management.peer_reports import Reports
+from brokers.embedded.engine.management.queue_stats import QueueRows, leaderless_row
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.listeners.addresses import client_address
+
+
+class TimeBudget:
+    """Limits work to a fraction (``share``) of the time.
+
+    Wrap the work in ``with budget.work():``, and do not start more before ``free_at`` on the clock ``now``.
+    ``busy`` measures this thread's CPU time, so other load on the machine does not lengthen the pauses.
+    """
+
+    def __init__(
+        self, share: float, now: Callable[[], float], busy: Callable[[], float] = time.thread_time
+    ) -> None:
+        self._share = share
+        self._now = now
+        self._busy = busy
+        self.free_at = 0.0
+
+    @contextmanager
+    def work(self) -> Iterator[None]:
+        """Measure the CPU time of the ``with`` block, and postpone ``free_at`` in proportion to it."""
+        before = self._busy()
+        try:
+            yield
+        finally:
+            self.free_at = max(self.free_at, self._now()) + (self._busy() - before) / self._share
+
+
+REFRESH_INTERVAL_S = 0.5
+DEBOUNCE_S = 0.025
+"""Delay before a change is sent to the peers, and before their reports are sent to watchers.
+
+Other changes in that time are sent with it.
+"""
+QUICK_REFRESH_INTERVAL_S = 0.05
+"""Minimum interval between refreshes of the queues that have just changed."""
+BACKLOG_INTERVAL_S = 0.1
+"""The refresh interval while more queues have changed than one refresh can handle."""
+MAX_CPU_FRACTION = 0.05
+"""Maximum fraction of a node's time spent on its own and its peers' rows.
+
+With thousands of busy queues, statistics are delayed instead of messages.
+"""
+MAX_QUEUES_PER_PASS = 500
+"""Maximum number of queues checked for changes per refresh. If more remain, the next refresh starts early."""
+FULL_SCAN_PASSES = 20
+"""Every queue is checked for changes once in this many refreshes, even if no change was reported."""
+JOIN_TIMEOUT_S = 60.0
+"""A new node is shown as joining for at most this long."""
+
+
+class ClusterRows(Component):
+    """The latest statistics of all nodes and queues, each with the version at which it last changed."""
+
+    def __init__(
+        self, cluster: ClusterLayer, messaging: MessagingLayer, statistics: Statistics, queue_rows: QueueRows
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._statistics = statistics
+        self._queue_rows = queue_rows
+        self._reports = Reports(self._peers, self._queue_rows)
+        self.budget = TimeBudget(MAX_CPU_FRACTION, self._scheduler.now)
+        self.usage = statistics.usage
+        self.version = 1
+        self._nodes: dict[int, tuple[int, Row]] = {}
+        self._listed_queues: dict[int, tuple[int, Row]] = {}
+        self._changed_at: dict[int, int] = {}
+        """The version of each listed queue, oldest first, so that a watcher's update visits only the changes."""
+        self._queues_version = 0
+        """The version at which a queue was last added, changed or removed."""
+        self._removed: list[tuple[int, list[str]]] = []
+        self._removed_nodes: list[tuple[int, str]] = []
+        self._joining: dict[int, float] = {}
+        """The time until which each new node counts as joining."""
+        self._reported: dict[int, Row] = {}
+        """The latest statistics that each queue's leader reported, by Raft group ID."""
+        self._node_reports: dict[int, Row] = {}
+        self._clients: dict[int, dict[str, dict[str, int]]] = {}
+        self._dirty_groups: set[int] = set()
+        """The queues whose rows may have changed."""
+        self._compare_timer: asyncio.TimerHandle | None = None
+        self._quick_refresh_timer: asyncio.TimerHandle | None = None
+        self._quick_refreshed_at = 0.0
+        self._passes = 0
+        self._live: set[int] = set()
+        """The reachable nodes at the time of the last comparison of all queues."""
+        self._metadata_status: api.MetadataStatus = {}
+        self._changed = asyncio.Event()
+        self._watchers = 0
+        self._peer_has_watchers: dict[int, bool] = {}
+        """Whether each peer has watchers."""
+        self._is_watched = False
+        self._is_running = False
+
+    async def run(self) -> None:
+        """Refresh the view periodically until canceled."""
+        self._is_running = True
+        while True:
+            with self.budget.work():
+                self.refresh()
+            has_backlog = self._queue_rows.has_backlog or len(self._dirty_groups) > MAX_QUEUES_PER_PASS
+            interval_s = BACKLOG_INTERVAL_S if has_backlog else REFRESH_INTERVAL_S
+            await asyncio.sleep(max(interval_s, self.budget.free_at - self._scheduler.now()))
+
+    def refresh(self, required: Collection[int] = ()) -> None:
+        """Recompute this node's statistics, including the ``required`` queues, and send changes to peers."""
+        watched = [self._peer_has_watchers.get(node, False) for node in self._directory.live_nodes()]
+        self._is_watched = self._watchers > 0 or any(watched)
+        changed, gone = self._queue_rows.refresh(required)
+        self._node_reports[self._local.me.id] = self._statistics.node_row()
+        self._clients[self._local.me.id] = self._statistics.clients()
+        self._send_report(changed)
+        self._record_rows(changed)
+        self._dirty_groups.update(gone)
+        self._compare(required)
+
+    def report_shutdown(self) -> None:
+        """Report the shutdown to the peers, so that they can distinguish it from a crash."""
+        if self._is_running:
+            self.refresh()
+
+    def on_queues_changed(self) -> None:
+        """Schedule an early refresh of the statistics of the queues that have just changed."""
+        # Changed queues count even without watchers: a caller that has just declared a queue asks for its
+        # leader.
+        if (
+            self._is_running
+            and (self._is_watched or self._queues.changed_groups)
+            and self._quick_refresh_timer is None
+        ):
+            loop = asyncio.get_running_loop()
+            when = max(
+                loop.time() + DEBOUNCE_S,
+                self._quick_refreshed_at + QUICK_REFRESH_INTERVAL_S,
+                self.budget.free_at,
+            )
+            self._quick_refresh_timer = loop.call_at(when, self._quick_refresh)
+
+    def _quick_refresh(self) -> None:
+        """Report the latest queue statistics now, so that watchers need not wait for the next periodic refresh."""
+        self._quick_refresh_timer = None
+        self._quick_refreshed_at = self._scheduler.now()
+        with self.budget.work():
+            changed, gone = self._queue_rows.refresh_recent()
+            if changed:
+                self._send_report(changed)
+            self._record_rows(changed)
+            self._dirty_groups.update(gone)
+        self._schedule_compare()
+
+    def _record_rows(self, rows: Iterable[Row]) -> None:
+        """Store the queue statistics that the queues' leaders reported."""
+        for row in rows:
+            self._reported[row["group"]] = row
+            self._dirty_groups.add(row["group"])
+
+    def _send_report(self, changed: list[Row]) -> None:
+        me = self._local.me.id
+        node_report = {
+            "node": self._node_reports[me],
+            "clients": self._clients[me],
+            "watched": self._watchers > 0,
+        }
+        self._reports.send(node_report, changed)
+
+    def on_report(self, node: int, report: dict[str, Any]) -> None:
+        """Handle a peer's statistics report, or its measurement of a leadership transfer to this node."""
+        if "failover" in report:
+            replica = self._queues.replicas.get(report["failover"])
+            if replica is not None and replica.failover is not None:
+                replica.failover = replace(
+                    replica.failover, unavailable_ms=report["unavailable_ms"], reason="transfer"
+                )
+                self._queues.stale_stats.add(replica.group)
+            return
+        self._statistics.on_peer_report(report["node"])
+        self._node_reports[node] = report["node"]
+        self._alarms.on_peer_report(node, report["node"])
+        self._queues.fences.on_peer_report(node, report["node"].get("fenced", {}))
+        self._clients[node] = report["clients"]
+        self._peer_has_watchers[node] = report.get("watched", False)
+        self._broker.peer_client_counts[node] = report["clients"]
+        reported = self._reported
+        self._record_rows(
+            row
+            for row in report["queues"]
+            if (known := reported.get(row["group"])) is None or known["term"] <= row["term"]
+        )
+        self._schedule_compare()
+
+    # -- change detection -----------------------------------------------------------------------------
+
+    def _schedule_compare(self) -> None:
+        if self._dirty_groups and self._compare_timer is None:
+            loop = asyncio.get_running_loop()
+            self._compare_timer = loop.call_at(
+                max(loop.time() + DEBOUNCE_S, self.budget.free_at), self._compare_dirty
+            )
+
+    def _compare_dirty(self) -> None:
+        """Notify watchers of newly reported queue statistics, without waiting for the next periodic refresh."""
+        self._compare_timer = None
+        with self.budget.work():
+            self._compare_now(self._take_dirty_groups())
+
+    def _compare_now(self, groups: Collection[int]) -> None:
+        self.version += 1
+        if self._update_queues(groups, set(self._directory.live_nodes())):
+            self._notify_watchers()
+
+    def _take_dirty_groups(self, required: Collection[int] = ()) -> set[int]:
+        """Remove and return a bounded batch of the queues that may have changed, always including ``required``."""
+        dirty = self._dirty_groups
+        if len(dirty) <= MAX_QUEUES_PER_PASS:
+            self._dirty_groups = set()
+            return dirty
+        batch = {*required, *islice(dirty, MAX_QUEUES_PER_PASS)}
+        dirty -= batch
+        return batch
+
+    def _compare(self, required: Collection[int]) -> None:
+        self.version += 1
+        self._passes += 1
+        live = set(self._directory.live_nodes())
+        nodes = {n: self._with_joining(n, self._node_row(n, n in live)) for n in self._known_nodes()}
+        has_changed = bool(self._put_all(self._nodes, nodes))
+        for gone in [node for node in self._nodes if node not in nodes]:
+            _, row = self._nodes.pop(gone)
+            self._removed_nodes.append((self.version, row["name"]))
+            has_changed = True
+        has_changed = self._compare_queues(live, required) or has_changed
+        metadata = self._metadata_row(live)
+        if metadata != self._metadata_status:
+            self._metadata_status = metadata
+            has_changed = True
+        if has_changed:
+            self._notify_watchers()
+
+    def _notify_watchers(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def _compare_queues(self, live: set[int], required: Collection[int]) -> bool:
+        """Update the statistics of the queues that may have changed, and return whether any did.
+
+        All queues are checked after a node has connected or disconnected.
+        """
+        by_group = self._metadata.state.by_group
+        queues = self._queues
+        dirty = self._dirty_groups
+        dirty |= queues.changed_groups | queues.fences.groups
+        queues.changed_groups.clear()
+        if live != self._live:
+            self._live = live
+            dirty.update(by_group, self._listed_queues)
+        else:
+            slot = self._passes % FULL_SCAN_PASSES
+            dirty.update(group for group in by_group if group % FULL_SCAN_PASSES == slot)
+            # A leader can report a queue that this node never learns of, if a snapshot skips its whole lifetime.
+            dirty.update(group for group in self._reported if group % FULL_SCAN_PASSES == slot)
+        return self._update_queues(self._take_dirty_groups(required), live)
+
+    def _update_queues(self, groups: Collection[int], live: set[int]) -> bool:
+        """Update the listed statistics of the queues ``groups`` and remove deleted queues.
+
+        Return whether any changed.
+        """
+        state = self._metadata.state
+        has_removed = False
+        for group in groups:
+            # A higher group ID belongs to a queue whose declaration this node has not applied yet.
+            if group in state.by_group or group >= state.next_group:
+                continue
+            self._reported.pop(group, None)
+            if group in self._listed_queues:
+                _, row = self._listed_queues.pop(group)
+                del self._changed_at[group]
+                if not self._has_listed_successor(row):
+                    self._removed.append((self.version, [row["vhost"], row["name"]]))
+                    has_removed = True
+        del self._removed[:-10_000]
+        changed = self._put_all(self._listed_queues, self._rows_of(groups, live))
+        for group in changed:
+            self._changed_at.pop(group, None)
+            self._changed_at[group] = self.version
+        if not changed and not has_removed:
+            return False
+        self._queues_version = self.version
+        return True
+
+    def _has_listed_successor(self, row: Row) -> bool:
+        """Return whether a new queue has replaced a deleted one. Watchers identify both by the same name."""
+        vhost = self._metadata.state.vhosts.get(row["vhost"])
+        successor = None if vhost is None else vhost.queues.get(row["name"])
+        return successor is not None and successor.group in self._listed_queues
+
+    def _rows_of(self, groups: Iterable[int], live: set[int]) -> dict[int, Row]:
+        by_group = self._metadata.state.by_group
+        names = {self._directory.node_name(node) for node in live}
+        return {
+            group: self._queue_row(info, live, names)
+            for group in groups
+            if (info := by_group.get(group)) is not None and info.type != DELAY_QUEUE
+        }
+
+    def _put_all(self, table: dict[int, tuple[int, Row]], rows: dict[int, Row]) -> list[int]:
+        """Store the ``rows`` that differ from those in ``table``, and return their keys."""
+        changed = []
+        for key, row in rows.items():
+            known = table.get(key)
+            if known is None or (known[1] is not row and known[1] != row):
+                table[key] = (self.version, row)
+                changed.append(key)
+        return changed
+
+    def _known_nodes(self) -> list[int]:
+        known = {node.id for node in self._local.config.nodes}
+        return sorted(known | (set(self._node_reports) & set(self._metadata.state.nodes)))
+
+    def _node_row(self, node: int, live: bool) -> Row:
+        config = next((c for c in self._local.config.nodes if c.id == node), None)
+        info = self._metadata.state.nodes.get(node)
+        location = {"host": config.host if config else "", "zone": info.zone if info else ""}
+        report = self._node_reports.get(node)
+        if live and report is not None:
+            return report | location
+        row = rows.Node(
+            node,
+            config.name if config else self._directory.node_name(node),
+            client_address(self._local.config, config) if config else "",
+            "starting" if live else "down",
+            announced_shutdown=None if report is None else report.get("announced_shutdown"),
+        )
+        return asdict(row) | location
+
+    def _with_joining(self, node: int, row: Row) -> Row:
+        now = self._scheduler.now()
+        if self._nodes and node not in self._nodes:
+            self._joining[node] = now + JOIN_TIMEOUT_S
+        if row["state"] not in ("down", "starting") or self._joining.get(node, now) <= now:
+            self._joining.pop(node, None)
+        return row | {"joining": node in self._joining}
+
+    def _queue_row(self, info: QueueInfo, live: set[int], names: set[str]) -> Row:
+        row = self._reported.get(info.group)
+        name, fences = self._directory.node_name, self._queues.fences
+        fenced = fences.fenced_nodes(info.group)
+        serving = names.difference(map(name, fenced))
+        if row is not None and row["leader"] in serving and self._still_leads(info.group, row):
+            return row
+        live_members = [node for node in info.members if node in live]
+        state: QueueState = "electing" if len(live_members) > len(info.members) // 2 else "no-quorum"
+        if fences.is_unavailable(info, live):
+            state = "fenced"
+        roles: dict[str, ReplicaRole] = {
+            name(node): "down" if node not in live else "fenced" if node in fenced else "follower"
+            for node in sorted(info.members)
+        }
+        fault = next(iter(fenced.values()), None)
+        return leaderless_row(info, state, roles, fault, row) | self._queue_rows.policy_fields(info)
+
+    def _still_leads(self, group: int, row: Row) -> bool:
+        if row["leader"] == self._local.me.name:
+            replica = self._queues.replicas.get(group)
+            return replica is not None and replica.leader is not None
+        term = self._queues.term_of(group)
+        return not term or term <= row["term"]
+
+    def _metadata_row(self, live: set[int]) -> api.MetadataStatus:
+        status = self._replication.multi.status(METADATA_GROUP)
+        leader = status.leader if status.leader in live else 0
+        has_quorum = len([n for n in status.membership.voters if n in live]) >= status.membership.quorum
+        return {
+            "leader": self._directory.node_name(leader) if leader else None,
+            "term": status.term,
+            "voters": [self._directory.node_name(n) for n in status.membership.voters],
+            "state": "running" if leader and has_quorum else "electing" if has_quorum else "no-quorum",
+        }
+
+    # -- for the control API --------------------------------------------------------------------------
+
+    def snapshot(self) -> api.Snapshot:
+        """Return the status of the whole cluster: the metadata Raft group, all nodes and all queues."""
+        return {**self.status(), "queues": [row for _, row in self._listed_queues.values()]}
+
+    def status(self) -> api.ClusterStatus:
+        """Return the snapshot without its queues."""
+        return {
+            "version": 1,
+            "cluster": {
+                "id": self._local.config.cluster_id,
+                "name": self._metadata.state.cluster_name(self._local.cluster_name),
+            },
+            "answered_by": self._local.me.name,
+            "metadata": self._metadata_status,
+            "nodes": [row for _, row in self._nodes.values()],
+        }
+
+    async def sync_queues(self) -> int:
+        """Send pending queue creations and deletions to watchers. Return the ``sequence`` that includes them."""
+        by_group = self._metadata.state.by_group
+        pending = [
+            group
+            for group in self._dirty_groups | self._queues.changed_groups
+            if (group in by_group) != (group in self._listed_queues)
+        ]
+        for start in range(0, len(pending), MAX_QUEUES_PER_PASS):
+            self._compare_now(pending[start : start + MAX_QUEUES_PER_PASS])
+            await asyncio.sleep(0)
+        return self._queues_version
+
+    def refresh_queue(self, group: int) -> None:
+        """Recompute the statistics of one queue that this node leads, and send a change to peers and watchers."""
+        changed = self._queue_rows.refresh_one(group)
+        if changed and self._is_running:
+            self._send_report(changed)
+        self._record_rows(changed)
+        self._compare_now([group])
+
+    def connections_of(self, node: int) -> int:
+        """Return the number of connections that a node last reported, or 0 if it is unreachable."""
+        row = self._node_reports.get(node)
+        return row["connections"] if row is not None and node in self._directory.live_nodes() else 0
+
+    def connections(self, kind: str) -> Counter[str]:
+        """Return the connection counts of all reachable nodes. ``kind`` is ``vhosts`` or ``users``."""
+        live = set(self._directory.live_nodes())
+        total: Counter[str] = Counter()
+        for node, counts in self._clients.items():
+            if node in live:
+                total.update(counts[kind])
+        return total
+
+    def queue(self, vhost: str, name: str) -> Row | None:
+        """Return the statistics of a queue, or None if the queue does not exist."""
+        virtual_host = self._metadata.state.vhosts.get(vhost)
+        info = virtual_host.queues.get(name) if virtual_host is not None else None
+        return None if info is None else self.row_of_queue(info)
+
+    def row_of_queue(self, info: QueueInfo) -> Row:
+        known = self._listed_queues.get(info.group)
+        if known is not None:
+            return known[1]
+        live = set(self._directory.live_nodes())
+        return self._queue_row(info, live, {self._directory.node_name(node) for node in live})
+
+    async def watch(self, params: Params) -> AsyncIterator[Row]:
+        """Yield the cluster's full status, and then its changes. See ``control.server.ControlApi.watch``."""
+        # Only watchers that are counted make all nodes refresh their changed queues early.
+        weight = 0 if validate(params.get("periodic", False), bool, "periodic") else 1
+        self._watchers += weight
+        self._is_watched |= self._watchers > 0
+        try:
+            async for change in self._changes():
+                yield change
+        finally:
+            self._watchers -= weight
+
+    async def _changes(self) -> AsyncIterator[Row]:
+        sent_version = self.version
+        yield {**self.snapshot(), "full": True, "sequence": sent_version}
+        while True:
+            changed = self._changed
+            if self.version == sent_version:
+                await changed.wait()
+            before, sent_version = sent_version, self.version
+            change: Row = {
+                "nodes": [row for version, row in self._nodes.values() if version > before],
+                "queues": [
+                    self._listed_queues[group][1] for group, _ in _newer(self._changed_at.items(), before, 1)
+                ],
+                "sequence": sent_version,
+                "metadata": self._metadata_status,
+            }
+            removed = [key for _, key in _newer(self._removed, before, 0)]
+            gone = [name for version, name in self._removed_nodes if version > before]
+            if removed or gone:
+                change["removed"] = {"queues": removed, "nodes": gone}
+            if change["nodes"] or change["queues"] or removed or gone:
+                yield change
+            else:
+                await changed.wait()
+
+
+def _newer(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:
+    """Return the entries after ``version``. They must be ordered by their version, which is at ``index``."""
+    return list(takewhile(lambda entry: entry[index] > version, reversed(entries)))[::-1]

@@ -1,0 +1,143 @@
+"""Control API methods for the message counts of exchanges, and for the publishers of exchanges and queues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from operator import add
+from typing import TYPE_CHECKING, Any, cast
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.traffic_rows import (
+    EXCHANGE_STATISTICS,
+    ExchangeTraffic,
+    Publisher,
+    exchange_statistics,
+)
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.routing.traffic import SAMPLE_INTERVAL_S, ClosedConnections, Flow
+from brokers.embedded.engine.management.base import ManagementApi
+from brokers.embedded.engine.management.clients import connection_name
+from brokers.embedded.engine.node.cluster.rpc import Calls
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.pacing import Pacer
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.client import ClientConnection
+
+MAX_PUBLISHERS = 200
+"""The maximum number of rows in a list of publishers. The busiest ones are listed."""
+
+ExchangeKey = tuple[str, str]
+_NO_TRAFFIC = (0, 0, 0, 0, 0.0, 0.0, 0.0, 0.0)
+
+
+class ClusterTraffic:
+    """The statistics of exchanges, summed over the nodes that answered. ``silent`` names the other nodes."""
+
+    def __init__(self, sums: dict[ExchangeKey, Sequence[float]], silent: list[str]) -> None:
+        self._sums = sums
+        self.silent = silent
+
+    @classmethod
+    async def collect(cls, calls: Calls, keys: Sequence[ExchangeKey] | None) -> ClusterTraffic:
+        """Ask all nodes for the statistics of the exchanges ``keys``, or of all exchanges."""
+        selected = None if keys is None or len(keys) > MAX_PAGE_SIZE else keys
+        answers, silent = await calls.call_all(api.ExchangeTrafficHere(selected))
+        sums: dict[ExchangeKey, Sequence[float]] = {}
+        pacer = Pacer()
+        for rows in answers.values():
+            for row in rows:
+                sums[row[:2]] = tuple(map(add, sums.get(row[:2], _NO_TRAFFIC), row[2:]))
+                await pacer.pace()
+        return cls(sums, silent)
+
+    def value(self, vhost: str, name: str, statistic: str) -> float:
+        return self._sums.get((vhost, name), _NO_TRAFFIC)[EXCHANGE_STATISTICS.index(statistic)]
+
+    def fields(self, vhost: str, name: str) -> Row:
+        """Return the ``EXCHANGE_STATISTICS`` of an exchange by name."""
+        values = self._sums.get((vhost, name), _NO_TRAFFIC)
+        return exchange_statistics(round(value, 2) for value in values)
+
+
+class TrafficApi(ManagementApi):
+    """Reads this node's ``PublishTraffic``, and merges the publishers of all nodes."""
+
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._connection_ids: Mapping[Any, str] = self._broker.connections
+        self._traffic = self._broker.traffic
+
+    async def sample(self) -> None:
+        """Update the rates every ``SAMPLE_INTERVAL_S`` until canceled."""
+        now = asyncio.get_running_loop().time
+        sampled_at = now()
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            previous, sampled_at, pacer = sampled_at, now(), Pacer()
+            for _ in self._traffic.sample(self._state, sampled_at - previous):
+                await pacer.pace()
+
+    async def do_exchange_traffic_here(self, command: api.ExchangeTrafficHere) -> list[ExchangeTraffic]:
+        keys = command.exchanges
+        rows, pacer = [], Pacer()
+        for vhost, name in self._traffic.exchange_keys() if keys is None else keys:
+            counters = self._traffic.find(self._state, vhost, name)
+            if counters is not None and vhost != CONSOLE_VHOST:
+                rows.append(cast(ExchangeTraffic, (vhost, name, *counters.totals, *counters.rates)))
+            await pacer.pace()
+        return rows
+
+    async def do_publishers(self, command: api.ListPublishers) -> api.PublisherList:
+        answers, silent = await self._calls.call_all(api.PublishersHere.from_row(command))
+        return {
+            "rows": _busiest([row for answer in answers.values() for row in answer["rows"]]),
+            "total": sum(answer["total"] for answer in answers.values()),
+            "is_incomplete": any(answer["is_incomplete"] for answer in answers.values()),
+            "silent": silent,
+        }
+
+    async def do_publishers_here(self, command: api.PublishersHere) -> api.PublisherList:
+        vhost, queue = self._vhost(command.vhost), command.queue
+        counters = None if queue else self._traffic.find(self._state, vhost.name, command.exchange)
+        info = vhost.queues.get(queue) if queue else None
+        rows, pacer = [], Pacer()
+        for publisher in self._traffic.publishers():
+            by_exchange = defaultdict(list)
+            for flow in self._traffic.flows_of(publisher) if publisher.vhost == vhost.name else ():
+                if flow.exchange is counters or (info is not None and info.group in flow.queues):
+                    by_exchange[flow.exchange.name].append(flow)
+            rows += [self._publisher_row(publisher, name, flows) for name, flows in by_exchange.items()]
+            await pacer.pace()
+        is_incomplete = self._traffic.is_incomplete
+        return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": is_incomplete, "silent": []}
+
+    def _publisher_row(
+        self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[Flow]
+    ) -> Publisher:
+        if isinstance(publisher, ClosedConnections):
+            connection_id, peer, name = "", publisher.host, ""
+        else:
+            connection_id = self._connection_ids.get(publisher, "")
+            peer, name = publisher.peer.partition(" -> ")[0], connection_name(publisher)
+        return Publisher(
+            connection=connection_id,
+            node=self._local.me.name,
+            user=publisher.user,
+            vhost=publisher.vhost,
+            peer=peer,
+            exchange=exchange,
+            name=name,
+            published=sum(flow.published for flow in flows),
+            publish_rate=round(sum(flow.rate for flow in flows), 2),
+            unroutable=sum(flow.published for flow in flows if not flow.queues),
+        )
+
+
+def _busiest(rows: list[Publisher]) -> list[Publisher]:
+    rows.sort(key=lambda row: (row.publish_rate, row.published), reverse=True)
+    return rows[:MAX_PUBLISHERS]

@@ -1,0 +1,127 @@
+"""Reports the largest and the blocked message groups of a queue, with bounded time and memory."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from time import monotonic
+from typing import Final, Literal
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.gate_rows import MessageGroup, MessageGroups
+from brokers.embedded.engine.control.protocol import unavailable
+from brokers.embedded.engine.core.queue.group_index import NO_GROUP, GroupIndex
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
+from brokers.embedded.engine.node.pacing import Pacer
+
+MAX_LISTED_GROUPS: Final = 10
+MAX_COUNTED_GROUPS: Final = 20_000
+"""Counting stops at the message that starts one more group than this, give or take one step."""
+MAX_NAME_CHARACTERS: Final = 200
+TIME_LIMIT_S: Final = 1.0
+
+
+class GroupCensus:
+    """Counts a queue's messages by group, from the oldest on. It reads only the index, and not the log."""
+
+    def __init__(self, state: QueueState, index: GroupIndex) -> None:
+        self.sizes: Counter[int] = Counter()
+        self.heads: dict[int, int] = {}
+        """The position of the first message by group key, oldest first."""
+        self.is_complete = False
+        self._state = state
+        self._index = index
+
+    def steps(self) -> Iterator[None]:
+        """Count the messages, and yield after each bounded step. The queue may change between steps."""
+        state, index = self._state, self._index
+        position, stop = 0, state.next_position
+        while (position := state.settled.next_gap(position, stop)[0]) < stop:
+            if position >= index.end or len(self.heads) > MAX_COUNTED_GROUPS:
+                return
+            end = min(stop, index.block_end(position))
+            self._count(position, end)
+            position = end
+            yield
+        self.is_complete = True
+
+    def _count(self, base: int, stop: int) -> None:
+        keys, dying = self._index.keys(base, stop), self._state.dying
+        for first, end in self._state.settled.gaps(base, stop):
+            if isinstance(keys, int) and not dying:
+                self.sizes[keys] += end - first
+                self.heads.setdefault(keys, first)
+                continue
+            for position in range(first, end):
+                if position not in dying:
+                    key = keys if isinstance(keys, int) else keys[position - base]
+                    self.sizes[key] += 1
+                    self.heads.setdefault(key, position)
+
+
+class MessageGroupsApi(ManagementApi):
+    """Group names are message data, so they are served on request and are not part of a queue's statistics."""
+
+    async def do_message_groups(self, command: api.GetMessageGroups, queue: LeaderQueue) -> MessageGroups:
+        state, dispatcher = queue.replica.state, queue.leader.dispatcher
+        index = state.groups
+        if index is None:
+            return MessageGroups()
+        census, pacer, deadline = GroupCensus(state, index), Pacer(), monotonic() + TIME_LIMIT_S
+
+        async def pace() -> None:
+            await pacer.pace()
+            if queue.replica.leader is not queue.leader or state.groups is not index:
+                raise unavailable("the queue's leader or group header has changed; try again")
+
+        for _ in census.steps():
+            await pace()
+            if monotonic() > deadline:
+                break
+        sizes, heads = census.sizes, census.heads
+        examined, ungrouped = sizes.total(), sizes.pop(NO_GROUP, 0)
+        blocked = []
+        for key, head in heads.items():
+            if sizes[key] > 1 and (head in dispatcher.held or head in dispatcher.parked):
+                blocked.append(key)
+                if len(blocked) == MAX_LISTED_GROUPS:
+                    break
+            await pace()
+        largest = [key for key, _ in sizes.most_common(MAX_LISTED_GROUPS)]
+        rows = {}
+        for key in dict.fromkeys(largest + blocked):
+            if (row := _describe(queue, index, key, heads[key], sizes[key])) is not None:
+                rows[key] = row
+            await pace()
+        return MessageGroups(
+            index.header,
+            examined,
+            census.is_complete,
+            ungrouped,
+            largest=tuple(rows[key] for key in largest if key in rows),
+            blocked=tuple(rows[key] for key in blocked if key in rows),
+        )
+
+
+def _describe(
+    queue: LeaderQueue, index: GroupIndex, key: int, position: int, size: int
+) -> MessageGroup | None:
+    """Describe a group by its first message, which was at ``position``. Return None if the group is gone."""
+    replica, dispatcher = queue.replica, queue.leader.dispatcher
+    if position in replica.state.settled:  # It was acked during the count.
+        head = None if dispatcher.groups is None else dispatcher.groups.find_head(key)
+        if head is None or head in replica.state.settled:
+            return None
+        position = head
+    entry, base, _ = replica.state.locate(position)
+    messages = replica.read(entry)
+    name = index.read_names(messages, position - base, position - base + 1)[0] or b""
+    state: Literal["ready", "unacked", "delayed"] = "ready"
+    if position in dispatcher.parked:
+        state = "delayed"
+    elif position in dispatcher.held or position in dispatcher.settling:
+        state = "unacked"
+    text = name[: 4 * MAX_NAME_CHARACTERS].decode("utf-8", "backslashreplace")[:MAX_NAME_CHARACTERS]
+    age = max(0.0, (replica.clock() - messages.stamp) / 1000)
+    return MessageGroup(text, size, position, state, age, replica.state.counts.get(position, 0))

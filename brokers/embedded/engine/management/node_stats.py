@@ -1,0 +1,261 @@
+"""Collects a node's own statistics, which it reports to its peers and the console twice a second."""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from brokers.embedded.engine import __version__
+from brokers.embedded.engine.control import rows
+from brokers.embedded.engine.control.rows import NodeState, Row, row_of
+from brokers.embedded.engine.core.catch_up import CatchUp
+from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.management.base import Component
+from brokers.embedded.engine.node.alarms import resident_bytes
+from brokers.embedded.engine.node.cluster.admissions import replaced_nodes
+from brokers.embedded.engine.node.cluster.draining import Draining
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.listeners.addresses import client_address
+from brokers.embedded.engine.node.queues.replicas import TransientReplica
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector
+    from brokers.embedded.engine.node.cluster.isolation import Isolation
+    from brokers.embedded.engine.node.disk_scan import DiskScan
+    from brokers.embedded.engine.node.queues.repairs import Repairs
+
+FILE_COUNT_INTERVAL_S = 10.0
+"""Interval between counts of the open files, which are slow with many clients."""
+
+
+class UsageMeter(Component):
+    """Measures the resource usage of this process, and keeps the samples needed for CPU usage."""
+
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._files = 0
+        self._files_counted_at = -FILE_COUNT_INTERVAL_S
+        self._cpu = 0.0
+        self._cpu_time = time.process_time()
+        self._sampled_at = self._scheduler.now()
+
+    def metrics(self) -> dict[str, Any]:
+        """Return the node's resource limits, open files, election count and CPU usage."""
+        now, cpu_time = self._scheduler.now(), time.process_time()
+        if now - self._sampled_at >= FILE_COUNT_INTERVAL_S / 10:
+            self._cpu += 0.5 * ((cpu_time - self._cpu_time) / (now - self._sampled_at) - self._cpu)
+            self._sampled_at, self._cpu_time = now, cpu_time
+        if now - self._files_counted_at >= FILE_COUNT_INTERVAL_S:
+            self._files_counted_at = now
+            self._files = len(os.listdir("/proc/self/fd"))
+        alarms = self._alarms
+        return {
+            "memory_limit": alarms.memory_limit,
+            "disk_limit": alarms.disk_limit,
+            "files": self._files,
+            "files_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            "elections": self._replication.elections,
+            "cpu": round(self._cpu, 2),
+        }
+
+    def report(self) -> rows.NodeUsage:
+        """Return the node's detailed resource usage, and reset the longest event loop stall."""
+        log = self._replication.log
+        stats = log.stats()
+        memory = resident_bytes()
+        replicas = list(self._queues.replicas.values())
+        parts = {
+            "log": stats.cached_bytes + stats.queued_bytes,
+            "publishes": self._queues.load.bytes,
+            "unfinished": self._broker.memory.used,
+            "outgoing": sum(socket.unsent_bytes for socket in self._sockets.by_connection.values()),
+            "transient": sum(
+                replica.state.bytes for replica in replicas if isinstance(replica, TransientReplica)
+            ),
+        }
+        parts["other"] = max(0, memory - sum(parts.values()))
+        now = self._scheduler.now()
+        longest, self._scheduler.longest_turn = self._scheduler.longest_turn, 0.0
+        return rows.NodeUsage(
+            **self.metrics(),
+            node=self._local.me.name,
+            memory=memory,
+            memory_parts=dict(sorted(parts.items(), key=lambda part: -part[1])),
+            disk_used=stats.bytes,
+            disk_free=log.free_bytes(),
+            log_segments=stats.segments,
+            connections=len(self._sockets.by_connection) - self._broker.console_connections,
+            connections_limit=self._listener_config.max_connections,
+            loop_delay_ms=round(self._alarms.delay * 1000, 2),
+            longest_turn_ms=round(longest * 1000, 1),
+            fsync_ms=round(stats.average_sync * 1000, 2),
+            syncs=stats.syncs,
+            leaders=sum(replica.leader is not None for replica in replicas),
+            replicas=len(replicas),
+            uncommitted=self._queues.load.bytes,
+            peers={
+                other.name: round(now - self._directory.last_contact(other.id), 2)
+                if other.id in self._peers.links
+                else None
+                for other in self._metadata.state.nodes.values()
+                if other.id != self._local.me.id
+            },
+        )
+
+
+class Statistics(Component):
+    """Collects the statistics of this node for the node listing."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
+        isolation: Isolation,
+        disks: SlowDiskDetector,
+        draining: Draining,
+        usage: UsageMeter,
+        repairs: Repairs,
+        disk_scan: DiskScan,
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._isolation = isolation
+        self._disks = disks
+        self._draining = draining
+        self._catch_up = CatchUp()
+        self.usage = usage
+        self._repairs = repairs
+        self._disk_scan = disk_scan
+
+    def node_row(self) -> Row:
+        """Return this node's statistics, plus its clock and disk latency for comparison with its peers."""
+        log = self._replication.log
+        stats = log.stats()
+        by_group = self._metadata.state.by_group
+        replicas = [
+            replica
+            for group, replica in self._queues.replicas.items()
+            if group in by_group and by_group[group].replicas and by_group[group].type != DELAY_QUEUE
+            if by_group[group].vhost != CONSOLE_VHOST
+        ]
+        transient_count = len(self._metadata.state.transient_queues_on(self._local.me.id))
+        clients = [connection for connection in self._broker.connections if connection.vhost != CONSOLE_VHOST]
+        channels = [channel for connection in clients for channel in connection.channels.values()]
+        certificate_days = (
+            None
+            if self._listener_config.tls is None
+            else round((self._listener_config.tls.valid_until - time.time()) / 86_400, 2)
+        )
+        row = row_of(
+            rows.Node,
+            id=self._local.me.id,
+            name=self._local.me.name,
+            amqp=client_address(self._local.config, self._local.me),
+            state=self._state(),
+            is_drain_pending=self._is_drain_pending(),
+            announced_shutdown=self._local.draining,
+            stop_requested_at=self._draining.stop_requested_at,
+            pid=os.getpid(),
+            uptime=round(self._scheduler.now() - self._local.started),
+            leaders=sum(1 for replica in replicas if replica.leader is not None) + transient_count,
+            replicas=len(replicas) + transient_count,
+            connections=len(self._sockets.by_connection) - self._broker.console_connections,
+            memory=resident_bytes(),
+            disk_used=stats.bytes,
+            disk_free=log.free_bytes(),
+            fsync_ms=round(stats.average_sync * 1000, 2),
+            loop_delay_ms=round(self._alarms.delay * 1000, 2),
+            clock_skew=0.0,
+            certificate_days=certificate_days,
+            version=__version__,
+            alarms=tuple(sorted(self._alarms.active)),
+            fenced={str(group): fault for group, fault in self._queues.fences.local.items()},
+            learning=sum(group in by_group for group in self._replication.multi.learner_groups),
+            repairing=self._replication.multi.damaged_count,
+            scan_progress=self._disk_scan.progress,
+            scan_finished_at=self._disk_scan.finished_at,
+            damaged_records=log.fault_count,
+            damage_totals={**log.damage_totals, "scanned_bytes": self._disk_scan.scanned_bytes},
+            data_loss=self._repairs.data_loss,
+            catching_up=self._is_catching_up(),
+            isolated=self._isolation.is_isolated,
+            relayed={
+                self._directory.node_name(peer): self._directory.node_name(link.via)
+                for peer, link in self._peers.links.items()
+                if link.via
+            },
+            channels=len(channels),
+            consumers=sum(len(channel.consumers) for channel in channels),
+            publishers=sum(channel.published > 0 for channel in channels),
+            unroutable_rate=self._broker.traffic.unroutable_rate,
+            unroutable_exchanges=tuple(
+                _exchange_label(*key) for key in self._broker.traffic.unroutable_exchanges
+            ),
+            totals=self._totals(stats.syncs),
+            queue_totals=self._broker.counters.queue_totals(),
+            **self.usage.metrics(),
+        )
+        return {**row, "clock": time.time(), "disk_waits": self._disks.local_latency}
+
+    def _totals(self, syncs: int) -> dict[str, int]:
+        broker = self._broker
+        return {
+            **broker.counters.connection_totals(broker.connections),
+            "logins": broker.logins.succeeded + (broker.token_logins.succeeded if broker.token_logins else 0),
+            "logins_failed": broker.logins.failed
+            + (broker.token_logins.failed if broker.token_logins else 0),
+            "syncs": syncs,
+        }
+
+    def on_peer_report(self, row: Row) -> None:
+        """Record the clock and disk latency in a peer's statistics report, and add its clock skew to the report."""
+        if (waits := row.pop("disk_waits", None)) is not None:
+            self._disks.record_peer(row["id"], waits)
+        if (peer_time := row.pop("clock", None)) is not None:
+            row["clock_skew"] = self._clock.peer_clocks.skew(row["id"], peer_time, time.time())
+
+    def _state(self) -> NodeState:
+        if self._local.draining or self._local.me.id in self._metadata.state.draining:
+            return "draining"
+        return "running" if self._local.ready.is_set() else "starting"
+
+    def _is_catching_up(self) -> bool:
+        if self._catch_up.is_done:
+            return False
+        state, multi, me = self._metadata.state, self._replication.multi, self._local.me
+        # The replicas of a predecessor are still being assigned to this node.
+        is_replacing = bool(me.certificate) and me.host in replaced_nodes(state)
+        if self._local.ready.is_set() and not is_replacing:
+            leaders = [
+                multi.leader_of(group)
+                for group in multi.non_voting_groups
+                if group == METADATA_GROUP
+                or (group in state.by_group and me.id in state.by_group[group].replicas)
+            ]
+            filling = sum(leader in self._peers.links for leader in leaders)
+            self._catch_up.observe(self._scheduler.now(), filling=filling, leaderless=len(leaders) - filling)
+        return not self._catch_up.is_done
+
+    def _is_drain_pending(self) -> bool:
+        return self._draining.is_requested and not self._draining.progress(self._local.me.id, 0).done
+
+    def clients(self) -> dict[str, dict[str, int]]:
+        """Count this node's connections by vhost and by user, and its channels by user."""
+        vhosts: Counter[str] = Counter()
+        users: Counter[str] = Counter()
+        channels: Counter[str] = Counter()
+        for connection in self._broker.connections:
+            if connection.vhost:
+                vhosts[connection.vhost] += 1
+                users[connection.user] += 1
+                channels[connection.user] += len(connection.channels)
+        return {"vhosts": vhosts, "users": users, "user_channels": channels}
+
+
+def _exchange_label(vhost: str, name: str) -> str:
+    name = name or DEFAULT_EXCHANGE_NAME
+    return name if vhost == "/" else f"{name} ({vhost})"

@@ -1,0 +1,61 @@
+"""Sends a node's statistics to its peers, which add them to their cluster views."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.management.queue_stats import QueueRows
+from brokers.embedded.engine.node.cluster.peers import JSON, PeerLink, Peers
+
+SYNC_BATCH_SIZE = 250
+"""Number of queue rows per report in the initial sync with a newly connected peer."""
+POLL_INTERVAL_S = 0.01
+"""Interval between checks of whether the link is ready for the next batch."""
+
+
+class Reports:
+    """Sends this node's statistics, and those of the queues that it leads, to its peers."""
+
+    def __init__(self, peers: Peers, rows: QueueRows) -> None:
+        self._peers = peers
+        self._rows = rows
+        self._synced_links: dict[int, PeerLink] = {}
+        """The links on which the peer has been sent all queue rows and every change since."""
+        self._sync_tasks: set[asyncio.Task[None]] = set()
+
+    def send(self, node_report: Row, changed: list[Row]) -> None:
+        """Send this node's statistics and those of the ``changed`` queues to all peers.
+
+        A newly connected peer also receives the statistics of all other queues that this node leads.
+        """
+        peers = self._peers
+        report = _encode_report(node_report, changed)
+        links = {peer: link for peer, link in peers.links.items() if not peers.is_backlogged(peer, JSON)}
+        for peer, link in links.items():
+            peers.send(peer, JSON, [report], JSON)
+            if self._synced_links.get(peer) is not link:
+                task = asyncio.get_running_loop().create_task(self._send_all_rows(peer, link, node_report))
+                self._sync_tasks.add(task)
+                task.add_done_callback(self._sync_tasks.discard)
+        self._synced_links = links
+        peers.flush()
+
+    async def _send_all_rows(self, peer: int, link: PeerLink, node_report: Row) -> None:
+        """Send the statistics of all locally led queues to a peer, in batches that do not block the loop."""
+        groups = list(self._rows.all())
+        for at in range(0, len(groups), SYNC_BATCH_SIZE):
+            if self._peers.links.get(peer) is not link:
+                return
+            current = self._rows.all()
+            rows = [current[group] for group in groups[at : at + SYNC_BATCH_SIZE] if group in current]
+            self._peers.send(peer, JSON, [_encode_report(node_report, rows)], JSON)
+            self._peers.flush()
+            await asyncio.sleep(0)
+            while link.outbox.waiting[JSON] and not link.closed:  # noqa: ASYNC110  # no event to await
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _encode_report(node_report: Row, queues: list[Row]) -> bytes:
+    return json.dumps({**node_report, "queues": queues}, separators=(",", ":")).encode()

@@ -1,0 +1,63 @@
+"""Publishing with confirms from within a node, for the methods that publish, redrive and replay messages."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.node.queues.forwarder import Forwarder
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.metadata.topology import QueueInfo
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+
+class ConfirmedPublisher:
+    """A ``Forwarder`` for coroutines. It tracks messages by *position*, which must increase with each message."""
+
+    def __init__(self, queues: Queues) -> None:
+        self.confirmed = 0
+        """The number of messages that all their target queues have committed."""
+        self.rejected: set[int] = set()
+        self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=False)
+        self.in_flight = self._forwarder.in_flight
+        """The position and size of each message that is neither confirmed nor rejected, by ascending tag."""
+        self.in_flight_bytes = 0
+        self.changed = asyncio.Event()
+        self._queues = queues
+
+    def publish(
+        self, position: int, targets: tuple[QueueInfo, ...], route: bytes, header: bytes, body: bytes
+    ) -> None:
+        size = len(header) + len(body)
+        self.in_flight_bytes += size
+        links = [self._queues.link(queue) for queue in targets]
+        self._forwarder.forward((position, size), links, route, header, body)
+
+    def first_unconfirmed(self, default: int) -> int:
+        """Return the lowest position that is in flight or was rejected, or ``default`` if there is none."""
+        oldest = [position for position, _size in islice(self.in_flight.values(), 1)]
+        return min([*oldest, *self.rejected], default=default)
+
+    async def wait(self) -> None:
+        """Wait for the next confirm or rejection, or until ``changed`` is set."""
+        self.changed.clear()
+        await self.changed.wait()
+
+    async def drain(self) -> None:
+        """Wait until every message is confirmed or rejected."""
+        while self.in_flight:
+            await self.wait()
+
+    def _on_confirmed(self, messages: list[tuple[int, int]]) -> None:
+        self.confirmed += len(messages)
+        self._on_answered(messages)
+
+    def _on_rejected(self, messages: list[tuple[int, int]]) -> None:
+        self.rejected.update(position for position, _ in messages)
+        self._on_answered(messages)
+
+    def _on_answered(self, messages: list[tuple[int, int]]) -> None:
+        self.in_flight_bytes -= sum(size for _, size in messages)
+        self.changed.set()

@@ -1,0 +1,452 @@
+"""Builds the statistics (one control API row per queue) of the queues that this node leads.
+
+Thousands of idle queues must cost almost nothing, and building rows must never stall the node. Queues that have
+just changed are refreshed almost immediately (``refresh_recent``). All queues that may have changed are refreshed
+twice a second (``refresh``), and idle queues only occasionally. One refresh builds at most 100 rows.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import asdict
+from operator import itemgetter
+from typing import Any, Final
+
+from brokers.embedded.engine.control.rows import (
+    Queue,
+    QueueDeclaration,
+    QueueState,
+    Replica,
+    ReplicaRole,
+    Row,
+    queue_row,
+    row_of,
+)
+from brokers.embedded.engine.core.messages.table_values import arguments_to_json
+from brokers.embedded.engine.core.metadata.policies import merge_policies
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.queue.arguments import STREAM
+from brokers.embedded.engine.core.queue.retention import downsample
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.raft.records import UnreadableRecord
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.management.base import Component
+from brokers.embedded.engine.management.gate_stats import gate_row
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.listeners.counters import RATE_HOLD_S, QueueCounts, Rates, queue_counts
+from brokers.embedded.engine.node.queues.fences import Guard
+from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueReplica
+
+MAX_LOG_SAMPLES = 256
+AGE_RESOLUTIONS = ((1.0, 0.1), (5.0, 1.0), (60.0, 5.0), (600.0, 60.0), (3600.0, 300.0), (86_400.0, 600.0))
+"""Pairs of (age limit, resolution) in seconds.
+
+Every change of a rounded age rebuilds the row and sends it to all nodes, even if nothing else happened to the
+queue.
+"""
+
+
+class LogGrowth:
+    """Samples of the growth of a queue's log, used to express replica lag in bytes and seconds."""
+
+    __slots__ = ("_points",)
+
+    def __init__(self) -> None:
+        self._points: list[tuple[int, int, float]] = []
+        """(log index, cumulative bytes, time), in ascending order."""
+
+    def record(self, index: int, size: int, now: float) -> None:
+        """Record that the log ends at ``index``, with ``size`` bytes written in total."""
+        if not self._points or self._points[-1][0] < index:
+            self._points.append((index, size, now))
+            downsample(self._points, MAX_LOG_SAMPLES)
+
+    def lag(self, match: int, now: float) -> tuple[int | None, float | None]:
+        """Return the lag of a replica at index ``match``, in bytes and in seconds.
+
+        Both are lower bounds if the replica fell behind before the first sample.
+        """
+        if not self._points:
+            return None, None
+        last, size, _ = self._points[-1]
+        if match >= last:
+            return 0, 0.0
+        at = bisect_right(self._points, match, key=itemgetter(0))
+        return size - self._points[max(0, at - 1)][1], now - self._points[at][2]
+
+
+def age_resolution(seconds: float) -> float:
+    """Return the rounding step in seconds for a message age or replica lag.
+
+    The step grows with the age, so that the statistics of an idle queue rarely change.
+    """
+    return next((step for limit, step in AGE_RESOLUTIONS if seconds < limit), 3600.0)
+
+
+def round_age(seconds: float) -> float:
+    """Round a message age or replica lag in seconds down to a multiple of ``age_resolution``."""
+    size = age_resolution(seconds)
+    return round(seconds // size * size, 1)
+
+
+_log = logging.getLogger(__name__)
+
+IDLE_REFRESH_PASSES = 40
+"""The statistics of an idle queue are rebuilt once in this many refreshes."""
+MAX_ROWS_PER_PASS = 100
+"""Maximum number of queues per refresh. Those with the oldest statistics go first."""
+MAX_ROWS_PER_QUICK_PASS = 32
+MIN_REFRESH_INTERVAL_S, MIN_QUICK_REFRESH_INTERVAL_S = 0.4, 0.05
+"""Minimum time between two rebuilds of a queue's statistics, in ``refresh`` and in ``refresh_recent``."""
+UTILIZATION_WEIGHT = 0.2
+"""Weight of the newest sample in the moving average of consumer utilization."""
+COUNTER_NAMES = ("published", "delivered", "acked", "redelivered", "expired", "dead_lettered", "dropped")
+EMPTY_ROW: Final = queue_row(asdict(Queue("", "")))
+"""The row of a queue for which no statistics are known."""
+
+
+class _QueueStats:
+    """The counters and samples of one queue that persist between refreshes of its statistics."""
+
+    __slots__ = (
+        *(
+            "at",
+            "log_growth",
+            "message_counts",
+            "info",
+            "leader",
+            "oldest",
+            "rates",
+            "row",
+            "counted",
+            "utilisation",
+        ),
+    )
+
+    def __init__(self, leader: QueueLeader, replica: QueueReplica, now: float) -> None:
+        self.leader = leader
+        self.at = now
+        """The time at which the row was last built."""
+        self.message_counts = replica.message_counts
+        self.counted: QueueCounts = {}
+        """The counts that have already been added to the node's counters."""
+        self.rates = Rates(_counts(replica, leader))
+        self.log_growth = LogGrowth()
+        self.utilisation: float | None = None
+        self.oldest: tuple[int, float] | None = None
+        """The log index and the publish time of the oldest message."""
+        self.info: QueueInfo | None = None
+        self.row: Row = {}
+
+
+class QueueRows(Component):
+    """Builds and caches the statistics of the queues that this node leads."""
+
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._stats: dict[int, _QueueStats] = {}
+        self._refresh_at: dict[int, float] = {}
+        """The time at which each row changes without any event: a rate expires, a replica catches up, or
+        messages age.
+        """
+        self._failed: set[int] = set()
+        """The queues whose row could not be built. The error is logged only once."""
+        self._passes = 0
+        self._live: list[int] = []
+        self.has_backlog = False
+        """True if the last refresh could not handle all queues that were due."""
+
+    def all(self) -> dict[int, Row]:
+        """Return the cached statistics of each queue, by Raft group ID."""
+        return {group: stats.row for group, stats in self._stats.items() if stats.row}
+
+    def refresh(self, required: Collection[int] = ()) -> tuple[list[Row], list[int]]:
+        """Rebuild the statistics of the queues that may have changed, always including those in ``required``.
+
+        Return the statistics that changed, and the Raft group IDs of the queues that this node no longer leads.
+        """
+        self._passes += 1
+        dirty = self._queues.stale_stats
+        live = self._directory.live_nodes()
+        if live != self._live:
+            self._live = live
+            dirty.update(self._stats)
+        slot = self._passes % IDLE_REFRESH_PASSES
+        idle = (group for group in self._stats if group % IDLE_REFRESH_PASSES == slot)
+        now = self._scheduler.now()
+        expired = (group for group, when in self._refresh_at.items() if when <= now)
+        due = self._due({*dirty, *expired, *idle, *self._queues.fences.groups}, MIN_REFRESH_INTERVAL_S)
+        due.sort(key=self._refreshed_at)
+        self.has_backlog = len(due) > MAX_ROWS_PER_PASS
+        batch = {*required, *due[:MAX_ROWS_PER_PASS]}
+        dirty -= batch
+        return self._build_rows(batch)
+
+    def refresh_recent(self) -> tuple[list[Row], list[int]]:
+        """Rebuild the statistics of a few queues that have just changed. The result is like that of ``refresh``."""
+        batch = self._due(self._queues.stale_stats, MIN_QUICK_REFRESH_INTERVAL_S)[:MAX_ROWS_PER_QUICK_PASS]
+        self._queues.stale_stats.difference_update(batch)
+        return self._build_rows(batch)
+
+    def refresh_one(self, group: int) -> list[Row]:
+        """Rebuild the statistics of a queue that this node leads, and return them if they changed."""
+        return self._build_rows([group])[0]
+
+    def policy_fields(self, info: QueueInfo) -> Row:
+        """Return the fields of a queue that depend on policies. Every node knows them, not only the leader."""
+        vhost = self._metadata.state.vhosts[info.vhost]
+        policy, operator_policy = self._queues.policies_of(info.group)
+        definition = merge_policies(
+            vhost.policies.get(policy or ""), vhost.operator_policies.get(operator_policy or "")
+        )
+        settings = self._queues.settings(info.group)
+        declaration = row_of(
+            QueueDeclaration,
+            type=info.type,
+            owner=info.exclusive,
+            policy_definition=arguments_to_json(definition),
+            delivery_limit=None if settings is None else settings.delivery_limit,
+        )
+        return {"policy": policy, "operator_policy": operator_policy, "declaration": declaration}
+
+    def _due(self, groups: Iterable[int], min_interval_s: float) -> list[int]:
+        """Return the queues among ``groups`` whose statistics are at least ``min_interval_s`` old."""
+        all_stats, before = self._stats, self._scheduler.now() - min_interval_s
+        return [group for group in groups if (stats := all_stats.get(group)) is None or stats.at <= before]
+
+    def _refreshed_at(self, group: int) -> float:
+        stats = self._stats.get(group)
+        return 0.0 if stats is None else stats.at
+
+    def _build_rows(self, groups: Iterable[int]) -> tuple[list[Row], list[int]]:
+        now = self._scheduler.now()
+        by_group, replicas = self._metadata.state.by_group, self._queues.replicas
+        changed: list[Row] = []
+        gone: list[int] = []
+        for group in groups:
+            stats, replica, info = self._stats.get(group), replicas.get(group), by_group.get(group)
+            leader = replica.leader if replica is not None else None
+            if replica is None or leader is None or info is None or info.type == DELAY_QUEUE:
+                if stats is not None:
+                    self._update_node_counters(stats)
+                    del self._stats[group]
+                    self._refresh_at.pop(group, None)
+                    gone.append(group)
+                continue
+            if stats is None or stats.leader is not leader:
+                if stats is not None:
+                    self._update_node_counters(stats)
+                stats = self._stats[group] = _QueueStats(leader, replica, now)
+            before = stats.row
+            self._refresh_at[group] = now
+            with Guard(group, self._on_fault):
+                valid_until = self._build_row(stats, info, replica, leader, now)
+                if valid_until is None:
+                    del self._refresh_at[group]
+                else:
+                    self._refresh_at[group] = valid_until
+            if stats.row != before:
+                changed.append(stats.row)
+        return changed, gone
+
+    def _on_fault(self, group: int, error: Exception) -> None:
+        """Log a failure to build a queue's statistics, once per queue. The queue keeps working."""
+        if group not in self._failed:
+            self._failed.add(group)
+            _log.error(
+                "cannot build the statistics of %s: %r",
+                self._directory.queue_name(group),
+                error,
+                exc_info=error,
+            )
+
+    def _update_node_counters(self, stats: _QueueStats) -> None:
+        if stats.info is not None:
+            counts = queue_counts(stats.leader, stats.message_counts)
+            self._broker.counters.add_queue_counts(_type(stats.info), counts, stats.counted)
+            stats.counted = counts
+
+    def _build_row(
+        self,
+        stats: _QueueStats,
+        info: QueueInfo,
+        replica: QueueReplica,
+        leader: QueueLeader,
+        now: float,
+    ) -> float | None:
+        """Build a queue's statistics.
+
+        Return the time until which they stay valid if it is idle, or None for no limit.
+        """
+        seconds, stats.at = max(0.001, now - stats.at), now
+        stats.info = info
+        self._update_node_counters(stats)
+        counts = _counts(replica, leader)
+        rates = stats.rates.sample(counts, seconds)
+        publish_rate, deliver_rate, ack_rate, redeliver_rate, expire_rate, dead_letter_rate, drop_rate = rates
+        replicas = self._replicas(stats.log_growth, replica, now)
+        dispatcher = leader.dispatcher
+        stats.utilisation = _utilization(stats.utilisation, leader)
+        oldest = self._oldest_age(stats, replica)
+        settings = self._queues.settings(replica.group) or QueueSettings()
+        row = row_of(
+            Queue,
+            **_static_fields(info),
+            **self.policy_fields(info),
+            dead_letter_exchange=settings.dead_letter_exchange,
+            dead_letter_key=settings.dead_letter_key,
+            max_length=settings.max_length,
+            max_bytes=settings.max_bytes,
+            group_header=settings.group_header,
+            leader=self._local.me.name,
+            term=replica.term,
+            state="running",
+            fault=next(iter(self._queues.fences.fenced_nodes(replica.group).values()), None),
+            replicas=replicas,
+            # Acknowledged messages whose settlement is still being committed are not counted. Messages that
+            # wait for a retry or for their dead letters to commit are.
+            messages=dispatcher.ready + len(dispatcher.held) + dispatcher.unavailable,
+            ready=None if settings.stream else dispatcher.ready,
+            unacked=len(dispatcher.held),
+            bytes=replica.state.bytes,
+            consumers=leader.consumers,
+            publish_rate=publish_rate,
+            deliver_rate=deliver_rate,
+            ack_rate=ack_rate,
+            # An applied publish is committed and therefore confirmed.
+            confirm_rate=publish_rate,
+            redeliver_rate=redeliver_rate,
+            expire_rate=expire_rate,
+            dead_letter_rate=dead_letter_rate,
+            drop_rate=drop_rate,
+            counts=dict(zip(COUNTER_NAMES, counts, strict=True)),
+            consumer_utilisation=None if stats.utilisation is None else round(stats.utilisation, 2),
+            oldest_age=oldest,
+            last_failover=replica.failover,
+            gate=gate_row(leader.gate),
+        )
+        stats.row = queue_row(row)
+        if stats.utilisation not in (None, 0.0, 1.0) or any(replica["lag"] for replica in replicas):
+            return now
+        lifetimes = [RATE_HOLD_S] if any(rates) else []
+        if oldest is not None:
+            lifetimes.append(age_resolution(oldest))
+        return now + min(lifetimes) if lifetimes else None
+
+    def _replicas(self, log_growth: LogGrowth, replica: QueueReplica, now: float) -> tuple[Any, ...]:
+        name = self._directory.node_name
+        rows = [_replica(self._local.me.name, "leader", 0, 0, 0.0)]
+        if isinstance(replica, DurableReplica):
+            status = self._replication.multi.status(replica.group)
+            log_growth.record(replica.state.applied, replica.logged_bytes, now)
+            fenced = self._queues.fences.fenced_nodes(replica.group)
+            for follower in status.followers:
+                role: ReplicaRole = "follower" if follower.node in status.membership.voters else "learner"
+                if follower.node in fenced:
+                    role = "fenced"
+                size, seconds = log_growth.lag(follower.match, now) if follower.lag else (0, 0.0)
+                rows.append(
+                    _replica(
+                        name(follower.node),
+                        role if follower.reachable else "down",
+                        follower.lag,
+                        size,
+                        None if seconds is None else round_age(seconds),
+                    )
+                )
+        return tuple(sorted(rows, key=lambda row: str(row["node"])))
+
+    def _oldest_age(self, stats: _QueueStats, replica: QueueReplica) -> float | None:
+        state = replica.state
+        if not state.messages:
+            stats.oldest = None
+            return None
+        entry = state.locate(state.settled.floor).entry
+        if stats.oldest is None or stats.oldest[0] != entry:
+            try:
+                stats.oldest = (entry, replica.read(entry).stamp / 1000)
+            except UnreadableRecord:
+                return None  # The read has started the repair.
+        return round_age(max(0.0, replica.clock() / 1000 - stats.oldest[1]))
+
+
+def _type(info: QueueInfo) -> str:
+    if info.type == STREAM:
+        return info.type
+    return "quorum" if info.replicas else "classic"
+
+
+def _counts(replica: QueueReplica, leader: QueueLeader) -> tuple[int, ...]:
+    message_counts = replica.message_counts
+    return (
+        message_counts.published,
+        leader.delivered,
+        leader.acked,
+        leader.redelivered,
+        message_counts.expired,
+        message_counts.dead_lettered,
+        message_counts.dropped,
+    )
+
+
+def _utilization(before: float | None, leader: QueueLeader) -> float | None:
+    """Return the smoothed fraction of samples in which a consumer could accept a message immediately."""
+    if not leader.consumers:
+        return None
+    now = 1.0 if leader.dispatcher.has_demand() else 0.0
+    if before is None:
+        return now
+    after = before + UTILIZATION_WEIGHT * (now - before)
+    return now if abs(after - now) < 0.01 else after
+
+
+def _replica(
+    node: str,
+    role: ReplicaRole,
+    lag: int | None = None,
+    size: int | None = None,
+    seconds: float | None = None,
+) -> Any:
+    return row_of(Replica, node=node, role=role, lag=lag, lag_bytes=size, lag_seconds=seconds)
+
+
+def _static_fields(info: QueueInfo) -> Row:
+    """Return the fields of a queue that never change."""
+    return row_of(
+        Queue,
+        vhost=info.vhost,
+        name=info.name,
+        group=info.group,
+        durable=info.durable,
+        exclusive=info.exclusive is not None,
+        auto_delete=info.auto_delete,
+        type=_type(info),
+        arguments=arguments_to_json(info.arguments),
+    )
+
+
+def leaderless_row(
+    info: QueueInfo,
+    state: QueueState,
+    replicas: Mapping[str, ReplicaRole],
+    fault: str | None,
+    last: Row | None,
+) -> Row:
+    """Return the statistics of a queue without a leader, retaining the ``last`` reported message counts.
+
+    ``replicas`` maps node names to roles.
+    """
+    current = row_of(
+        Queue,
+        **_static_fields(info),
+        leader=None,
+        state=state,
+        fault=fault,
+        replicas=tuple(_replica(node, role) for node, role in replicas.items()),
+        consumers=0,
+        consumer_utilisation=None,
+        oldest_age=None,
+    )
+    return {**EMPTY_ROW, **(last or {}), **current, "rates": EMPTY_ROW["rates"]}

@@ -1,0 +1,369 @@
+"""Redrives (republishes) and discards dead letters, in batches that always run to completion.
+
+A batch is first *reserved*, so that no consumer receives its messages. Redriven messages are published like those
+of a client, and are removed from the dead-letter queue only when all target queues have committed them. A batch
+continues if its caller disconnects, and a repeated call returns its result. A message is therefore duplicated
+only if the leader is lost in between, and it then carries ``x-redrive-duplicate``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from time import perf_counter
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.dead_letter_causes import last_death
+from brokers.embedded.engine.control.message_rows import Message
+from brokers.embedded.engine.control.protocol import (
+    ControlError,
+    bad_params,
+    no_quorum,
+    outcome_unknown,
+    too_busy,
+)
+from brokers.embedded.engine.control.republishing import (
+    REDRIVE_ID_HEADER,
+    add_redrive_headers,
+    apply_edit,
+    original_as_json,
+)
+from brokers.embedded.engine.control.text_codes import TextCode, code_fields, coded_text
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.routes import join_route, split_route
+from brokers.embedded.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
+from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue.journal import MessageEvent
+from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
+from brokers.embedded.engine.core.routing.router import dead_letter_targets
+from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
+from brokers.embedded.engine.management.browse import (
+    MAX_SCANNED_MESSAGES,
+    SEARCH_TIME_LIMIT_S,
+    BrowseSelection,
+    scan,
+)
+from brokers.embedded.engine.management.history import StoredMessage, position_at
+from brokers.embedded.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.node.cluster.rpc import check_exists
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.pacing import Pacer
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.queues.replicas import QueueReplica
+
+MAX_BATCH_MESSAGES = 2000
+MAX_BATCH_BYTES = 4 << 20
+"""Approximate limit of the total body size of a batch."""
+BATCH_TIMEOUT_S = 4.0
+"""How long a call waits for its batch. The caller can then repeat the call."""
+POLL_INTERVAL_S = 0.002
+"""Interval between checks of whether a settlement is committed."""
+
+
+@dataclass(slots=True)
+class RedriveBatch:
+    """A batch of dead letters that is being redriven or discarded, or has finished."""
+
+    command: api.Discard
+    """The command that started the batch, which may be a ``Redrive``."""
+    leader: QueueLeader
+    target_groups: set[int] = field(default_factory=set)
+    """The Raft group IDs of the queues to which the batch's messages were published."""
+    task: asyncio.Task[api.Batch] = field(init=False)
+
+
+class RedriveApi(ManagementApi):
+    """Redrive methods. They run on the leader, because only the leader can reserve messages."""
+
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._batches: dict[int, RedriveBatch] = {}
+        """The latest batch of each queue that this node leads."""
+        self._reservations = 0
+
+    async def do_redrive(self, command: api.Redrive, queue: LeaderQueue) -> api.Batch:
+        check_exists(self._vhost(command.vhost), queue=command.to_queue, exchange=command.exchange or None)
+        if command.edit is not None and len(command.positions or ()) != 1:
+            raise bad_params("only a single message can be edited; specify exactly one position")
+        return await self._run_batch(command, queue)
+
+    async def do_discard(self, command: api.Discard, queue: LeaderQueue) -> api.Batch:
+        return await self._run_batch(command, queue)
+
+    async def do_count_returned(self, command: api.CountReturned, queue: LeaderQueue) -> api.Returned:
+        first = command.first if command.first >= 0 else position_at(queue.replica, command.since)
+        count, watched = await _count_returned(queue.replica, first, command.run)
+        return {"returned": count, "watched": watched}
+
+    async def _run_batch(self, command: api.Discard, queue: LeaderQueue) -> api.Batch:
+        info, replica, leader = queue
+        if info.type == DELAY_QUEUE:
+            raise bad_params(
+                "the messages of a delayed exchange cannot be redriven; use the control call 'release_delayed' to "
+                "release them"
+            )
+        selection = BrowseSelection.parse(command)
+        batch = self._batches.get(info.group)
+        if batch is not None and batch.leader is not leader:
+            batch = None
+        if batch is None or (batch.command.run, batch.command.first) != (command.run, command.first):
+            if batch is not None and not batch.task.done():
+                raise too_busy(f"another redrive of queue {info.name!r} is in progress; try again shortly")
+            count = min(command.count, MAX_BATCH_MESSAGES)
+            batch = RedriveBatch(command, leader)
+            work = self._process(batch, info, replica, selection, count)
+            batch.task = asyncio.get_running_loop().create_task(work)
+            self._batches[info.group] = batch
+        done, _ = await asyncio.wait([batch.task], timeout=BATCH_TIMEOUT_S)
+        if not done:
+            raise no_quorum(
+                f"the messages redriven from queue {info.name!r} are not confirmed yet; they stay in the "
+                "queue until they are"
+            )
+        try:
+            result = batch.task.result().copy()
+        except ControlError:
+            del self._batches[info.group]
+            raise
+        if command.watch >= 0:
+            result["returned"], result["watched"] = await _count_returned(replica, command.watch, command.run)
+        return result
+
+    # -- batches --------------------------------------------------------------------------------------
+
+    async def _process(
+        self,
+        batch: RedriveBatch,
+        info: QueueInfo,
+        replica: QueueReplica,
+        selection: BrowseSelection,
+        count: int,
+    ) -> api.Batch:
+        messages, next_position = await collect_batch(replica, selection, count)
+        self._reservations += 1
+        key = (self._local.me.id, -self._reservations)
+        leader, redrive = batch.leader, batch.command if isinstance(batch.command, api.Redrive) else None
+        check_leader(replica, leader)
+        reservation = ConsumerState(key, 0, is_stopped=True)
+        positions = [m.position for m in messages if m.position not in replica.state.dying]
+        leader.dispatcher.attach(reservation, to_runs(positions))
+        skipped: Counter[str] = Counter()
+        try:
+            reserved = [message for message in messages if message.position in reservation.unsettled]
+            skipped[coded_text(TextCode.SKIPPED_UNACKED)] = len(messages) - len(reserved)
+            originals: list[Message] = []
+            if redrive is None:
+                done = [message.position for message in reserved]
+            else:
+                done = await self._publish(batch, redrive, info, replica, reserved, skipped, originals)
+            check_leader(replica, leader)
+            await self._settle(replica, leader, key, done, is_discard=redrive is None)
+        finally:
+            if replica.leader is leader:
+                leader.dispatcher.detach(key)
+                self._queues.schedule_leader(replica)
+        return {
+            "next": next_position,
+            "done": len(done),
+            "kept": {reason: number for reason, number in skipped.items() if number},
+            "kept_codes": {reason: code_fields(reason) for reason in +skipped},
+            "originals": originals,
+            "reached": await self._dead_letter_queues(batch, info),
+            "may_be_duplicate": redrive is not None and redrive.may_be_duplicate,
+        }
+
+    async def _dead_letter_queues(self, batch: RedriveBatch, info: QueueInfo) -> list[str]:
+        """Return the other queues to which the batch's target queues may dead-letter its messages."""
+        queue_names: set[str] = set()
+        routes = {
+            (settings.dead_letter_exchange, settings.dead_letter_key)
+            for group in batch.target_groups
+            if (settings := self._queues.settings(group)) is not None
+        }
+        vhost, pacer = self._state.vhosts[info.vhost], Pacer()
+        for exchange, key in routes:
+            await pacer.pace()
+            queue_names.update(dead_letter_targets(vhost, exchange, key))
+        return sorted(queue_names - {info.name})
+
+    async def _publish(
+        self,
+        batch: RedriveBatch,
+        options: api.Redrive,
+        info: QueueInfo,
+        replica: QueueReplica,
+        messages: list[StoredMessage],
+        skipped: Counter[str],
+        originals: list[Message],
+    ) -> list[int]:
+        """Publish the messages, and return the positions of those that all target queues confirmed."""
+        publisher, pacer = ConfirmedPublisher(self._queues), Pacer()
+        published = []
+        for message in messages:
+            await pacer.pace()
+            check_leader(replica, batch.leader)
+            while not self._queues.can_route():
+                await asyncio.sleep(POLL_INTERVAL_S)
+                check_leader(replica, batch.leader)
+            if options.edit is not None:
+                originals.append({**original_as_json(*message[2:]), "position": message.position})
+            try:
+                queues, route, header, body = self._prepare(options, info, message)
+            except _SkipMessage as reason:
+                skipped[reason.args[0]] += 1
+                continue
+            except WorkLimitExceeded:
+                skipped[coded_text(TextCode.SKIPPED_WORK_LIMIT)] += 1
+                continue
+            published.append(message.position)
+            batch.target_groups.update(queue.group for queue in queues)
+            publisher.publish(message.position, queues, route, header, body)
+        self._scheduler.wake()
+        while publisher.in_flight:
+            try:
+                async with asyncio.timeout(1.0):
+                    await publisher.wait()
+            except TimeoutError:
+                check_leader(replica, batch.leader)
+        skipped[coded_text(TextCode.SKIPPED_QUEUE_FULL)] += len(publisher.rejected)
+        return [position for position in published if position not in publisher.rejected]
+
+    def _prepare(
+        self, options: api.Redrive, info: QueueInfo, message: StoredMessage
+    ) -> tuple[tuple[QueueInfo, ...], bytes, bytes, bytes]:
+        """Return a message's target queues, route, header and body. Raise ``_SkipMessage`` if it has none."""
+        vhost = self._state.vhosts[info.vhost]
+        properties = decode_properties(message.header)
+        headers: Mapping[str, object] = properties.headers or {}
+        origin = last_death(headers)
+        header, body = message.header, message.body
+        if options.edit is not None:
+            header, body = apply_edit(options.edit, header, body)
+            properties = decode_properties(header)
+        header = add_redrive_headers(
+            header, info.name, message.position, options.run, may_be_duplicate=options.may_be_duplicate
+        )
+        if options.exchange is None:
+            name = options.to_queue if options.to_queue is not None else (origin and origin.queue) or None
+            if name is None:
+                raise _SkipMessage(coded_text(TextCode.SKIPPED_NO_SOURCE))
+            if options.allowed_origins is not None and name not in options.allowed_origins:
+                raise _SkipMessage(coded_text(TextCode.SKIPPED_SOURCE_NOT_PLANNED))
+            target_queue = vhost.queues.get(name)
+            if target_queue is None:
+                source_deleted = coded_text(TextCode.SKIPPED_SOURCE_DELETED, name=repr(name))
+                raise _SkipMessage(
+                    coded_text(TextCode.SKIPPED_UNROUTABLE)
+                    if options.to_queue is not None
+                    else source_deleted
+                )
+            route = message.route if origin is None else _route(origin.exchange, origin.routing_key)
+            return (target_queue,), route, header, body
+        key = options.routing_key
+        if key is None:
+            key = origin.routing_key if origin is not None else split_route(message.route)[1]
+        if options.exchange != DEFAULT_EXCHANGE and options.exchange not in vhost.exchanges:
+            raise _SkipMessage(coded_text(TextCode.SKIPPED_EXCHANGE_DELETED))
+        queues = find_queues(
+            vhost, options.exchange, key, lambda: MessageHeaders(properties, properties.headers or {})
+        )
+        if not queues:
+            raise _SkipMessage(coded_text(TextCode.SKIPPED_UNROUTABLE))
+        route = _route(options.exchange, key)
+        self._queues.exchange_taps.observe(vhost, route, header, body)
+        return queues, route, header, body
+
+    async def _settle(
+        self,
+        replica: QueueReplica,
+        leader: QueueLeader,
+        key: tuple[int, int],
+        positions: list[int],
+        *,
+        is_discard: bool,
+    ) -> None:
+        """Remove redriven or discarded messages from the dead-letter queue, and wait for the commit."""
+        settled = leader.dispatcher.settle(key, to_runs(positions))
+        if not settled:
+            return
+        leader.recorder.record(MessageEvent.DISCARDED if is_discard else MessageEvent.REDRIVEN, None, settled)
+        leader.limits.pending_removals.append(
+            (SettleOutcome.PURGE if is_discard else SettleOutcome.ACK, settled)
+        )
+        self._queues.schedule_leader(replica)
+        last = settled[-1][1] - 1
+        while last not in replica.state.settled:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            check_leader(replica, leader)
+
+
+class _SkipMessage(Exception):
+    """Raised for a message that cannot be redriven and stays in the dead-letter queue.
+
+    The argument is the reason.
+    """
+
+
+def _route(exchange: str, key: str) -> bytes:
+    try:
+        return join_route(exchange, key)
+    except ValueError as error:
+        raise _SkipMessage(f"with an invalid routing key: {error}") from error
+
+
+def check_leader(replica: QueueReplica, leader: QueueLeader) -> None:
+    """Raise ControlError ``outcome-unknown`` if ``leader`` no longer leads the queue."""
+    if replica.leader is not leader:
+        raise outcome_unknown(
+            "the queue's leader has changed; the operation in progress may or may not have taken effect"
+        )
+
+
+async def collect_batch(
+    replica: QueueReplica, selection: BrowseSelection, count: int
+) -> tuple[list[StoredMessage], int | None]:
+    """Return the next selected messages, and the position to continue from, or None at the end."""
+    messages: list[StoredMessage] = []
+    size = scanned = 0
+    started_at = perf_counter()
+    async for message in scan(replica, selection):
+        scanned += 1
+        is_out_of_time = bool(selection.search) and perf_counter() - started_at > SEARCH_TIME_LIMIT_S
+        if (
+            len(messages) >= count
+            or size >= MAX_BATCH_BYTES
+            or scanned > MAX_SCANNED_MESSAGES
+            or is_out_of_time
+        ):
+            return messages, message.position
+        if await selection.matches(message):
+            messages.append(message)
+            size += len(message.body)
+    return messages, None
+
+
+async def _count_returned(replica: QueueReplica, first: int, run: str) -> tuple[int, int]:
+    """Count the messages from position ``first`` on that carry the redrive ID ``run``.
+
+    Return the count and the position reached.
+    """
+    mark = encode_field(REDRIVE_ID_HEADER, run)
+    count = scanned = 0
+    position = first
+    async for message in scan(replica, BrowseSelection(first)):
+        scanned += 1
+        if scanned > MAX_SCANNED_MESSAGES:
+            break
+        count += mark in message.header
+        position = message.position + 1
+    return count, position

@@ -1,0 +1,500 @@
+"""Replay: republishes the retained messages of a queue, including those that were already acked.
+
+A job reads the local replica's log and publishes like a client with publisher confirms. It therefore survives
+leader changes of both the source and the target. If its node stops, the job is restarted from its *cursor*, the
+queue position below which all messages are confirmed. Messages confirmed after the cursor was last read are then
+published twice, with the same ``replay`` and ``position`` in ``x-replayed-from``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+from time import perf_counter
+from typing import Any, Final, Literal
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.history_filter import HistoryFilter
+from brokers.embedded.engine.control.message_codec import message_to_json, parse_search
+from brokers.embedded.engine.control.message_rows import Message, Replay
+from brokers.embedded.engine.control.protocol import (
+    ControlError,
+    bad_params,
+    not_found,
+    too_busy,
+    unavailable,
+)
+from brokers.embedded.engine.control.republishing import REPLAYED_FROM
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.amqp.properties import property_offset
+from brokers.embedded.engine.core.amqp.routes import join_route, split_route
+from brokers.embedded.engine.core.amqp.table import Timestamp, encode_field
+from brokers.embedded.engine.core.messages.dead_lettering import mark_republished, rewrite_header
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, QueueInfo
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as DEDUPLICATION_HEADER
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.queue.priorities import PRIORITY_FLAG
+from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
+from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.management.base import Component, LeaderQueue, ManagementApi
+from brokers.embedded.engine.management.history import (
+    HistoryScan,
+    StoredMessage,
+    oldest_position,
+    position_at,
+)
+from brokers.embedded.engine.management.publisher import ConfirmedPublisher
+from brokers.embedded.engine.node.cluster.rpc import Calls, check_exists
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.pacing import Pacer
+from brokers.embedded.engine.node.queues.replicas import QueueReplica
+
+LEASE_DURATION_S: Final = 120
+LEASE_RENEW_INTERVAL_S: Final = 10.0
+MAX_LEASES_PER_QUEUE: Final = 100
+
+
+async def hold_retention(calls: Calls, info: QueueInfo, owner: str, first: int, seconds: int) -> None:
+    """Make all replicas retain the messages from ``first`` on for ``seconds``. 0 releases the lease."""
+    _, unresponsive = await calls.call_all(api.HoldReplay(info.group, owner, first, seconds))
+    if unresponsive:
+        _log.info(
+            "%s did not acknowledge the retention lease of replay %s on queue %r; it may discard "
+            "messages that are still to be replayed",
+            ", ".join(unresponsive),
+            owner,
+            info.name,
+        )
+
+
+class RetentionLeaseApi(ManagementApi):
+    """Retention leases, which keep the messages that a replay has yet to read on every replica.
+
+    A job renews its lease every few seconds with its current cursor. If the job or its node stops, the lease
+    expires, but it lasts long enough for another node to resume the job.
+    """
+
+    async def do_replay_hold(self, command: api.HoldReplay) -> None:
+        replica = self._queues.replicas.get(command.group)
+        owner, first, seconds = command.owner, command.first, command.seconds
+        if seconds > LEASE_DURATION_S:
+            raise bad_params(f"a lease can last at most {LEASE_DURATION_S} s, not {seconds}")
+        if replica is None:
+            return
+        if len(replica.holds) >= MAX_LEASES_PER_QUEUE and owner not in replica.holds:
+            raise too_busy(f"{MAX_LEASES_PER_QUEUE} replays are already reading this queue; try again later")
+        replica.hold(first, self._scheduler.now() + seconds, owner)
+
+
+MAX_IN_FLIGHT_MESSAGES = 1000
+MAX_IN_FLIGHT_BYTES = 8 << 20
+"""The limits on unconfirmed messages."""
+UNPOLLED_TIMEOUT_S = 60.0
+"""A job stops if its status is not requested for this long, because its initiator is gone or has paused it."""
+POLL_INTERVAL_S = 0.25
+"""Interval between checks of whether publishing is still blocked."""
+
+JobState = Literal["running", "done", "failed", "cancelled"]
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Destination:
+    """The target of a replay: ``queue``, or ``exchange`` with ``routing_key`` (None keeps each message's own)."""
+
+    vhost: str
+    queue: str | None
+    exchange: str | None = None
+    routing_key: str | None = None
+
+    def find(self, vhost: VHost, message: StoredMessage) -> tuple[bytes, tuple[QueueInfo, ...]]:
+        """Return the message's new route and its target queues. Raise ``LookupError`` if the target is gone."""
+        if self.queue is not None:
+            queue = vhost.queues.get(self.queue)
+            if queue is None:
+                raise LookupError(f"queue {self.queue!r} no longer exists in vhost {self.vhost!r}")
+            return message.route, (queue,)
+        exchange = self.exchange or DEFAULT_EXCHANGE
+        if exchange != DEFAULT_EXCHANGE and exchange not in vhost.exchanges:
+            raise LookupError(f"exchange {exchange!r} no longer exists in vhost {self.vhost!r}")
+        key = split_route(message.route)[1] if self.routing_key is None else self.routing_key
+        return join_route(exchange, key), find_queues(vhost, exchange, key, lazy_headers(message.header))
+
+
+class ReplayJob(Component):
+    """A running replay. It stops at the first message that a full queue rejects."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
+        job_id: str,
+        source: QueueInfo,
+        replica: QueueReplica,
+        selection: tuple[int, int, HistoryFilter],
+        destination: Destination,
+        rate: float,
+    ) -> None:
+        """``selection`` is (first position, end position, filter). ``rate`` is messages per second, or 0."""
+        super().__init__(cluster, messaging)
+        first, end, criteria = selection
+        self.id = job_id
+        self.state: JobState = "running"
+        self.error = ""
+        self.waiting = ""
+        """The reason why the job is blocked, or an empty string."""
+        self.unroutable = 0
+        self.ended_at = 0.0
+        self._source = source
+        self._replica = replica
+        self._scan = HistoryScan(replica, first, end, criteria)
+        self._read_position = first
+        """All messages before this position have been published or skipped. Some may be unconfirmed."""
+        self._destination = destination
+        self._rate = rate
+        self._publisher = ConfirmedPublisher(self._queues)
+        self._is_canceled = False
+        self._last_polled_at = self._scheduler.now()
+        self._task = asyncio.create_task(self._run())
+
+    @property
+    def cursor(self) -> int:
+        """The queue position from which the replay would resume.
+
+        Every earlier message is confirmed, filtered out, unroutable or no longer retained.
+        """
+        return self._publisher.first_unconfirmed(default=self._read_position)
+
+    def report(self) -> Replay:
+        """Return the job's status, and reset its ``UNPOLLED_TIMEOUT_S`` timer."""
+        self._last_polled_at = self._scheduler.now()
+        return Replay(
+            id=self.id,
+            node=self._local.me.name,
+            state=self.state,
+            cursor=self.cursor,
+            end=self._scan.end,
+            published=self._publisher.confirmed,
+            unroutable=self.unroutable,
+            gone=self._scan.gone,
+            waiting=self.waiting,
+            error=self.error,
+        )
+
+    async def cancel(self, timeout_s: float) -> None:
+        """Stop publishing, and wait up to ``timeout_s`` for the in-flight messages."""
+        self._is_canceled = True
+        self._publisher.changed.set()
+        await asyncio.wait([self._task], timeout=timeout_s)
+        if not self._task.done():
+            self._task.cancel()
+            await asyncio.wait([self._task])
+            self._end("cancelled")
+
+    # -- publishing -----------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        lease_task = asyncio.create_task(self._renew_lease())
+        try:
+            await self._publish_all()
+            await self._publisher.drain()
+        except LookupError as error:
+            self._fail(str(error.args[0]))
+        except WorkLimitExceeded as error:
+            self._fail(f"cannot replay the message at position {self._read_position}: {error.text}")
+        except Exception:
+            # Any error must reach both the operator and this node's log.
+            _log.exception("replay %s of queue %r failed", self.id, self._source.name)
+            self._fail("internal error in the node that ran the replay; see its log")
+        else:
+            if self._publisher.rejected:
+                self._fail(
+                    f"a queue is full and rejected the messages from position {self.cursor} on; "
+                    "free up space and resume"
+                )
+            else:
+                self._end(
+                    "cancelled" if self._is_canceled and self._read_position < self._scan.end else "done"
+                )
+        finally:
+            lease_task.cancel()
+            await asyncio.wait([lease_task])
+        if self.state == "done":
+            await hold_retention(self._calls, self._source, self.id, self._scan.end, 0)
+
+    async def _renew_lease(self) -> None:
+        """Keep renewing the retention lease.
+
+        If the job stops early, the lease is left to expire, so that the job can be resumed.
+        """
+        while True:
+            try:
+                await hold_retention(self._calls, self._source, self.id, self.cursor, LEASE_DURATION_S)
+            except ControlError as error:
+                _log.warning(
+                    "replay %s of queue %r could not renew its retention lease: %s",
+                    self.id,
+                    self._source.name,
+                    error,
+                )
+            await asyncio.sleep(LEASE_RENEW_INTERVAL_S)
+
+    async def _publish_all(self) -> None:
+        started_at = self._scheduler.now()
+        sent = 0
+        pacer = Pacer()
+        async for messages in self._scan.entries():
+            for message in messages:
+                self._read_position = message.position
+                await pacer.pace()
+                await self._wait_until_publishable(started_at, sent)
+                if self._should_stop:
+                    return
+                self._publish(message)
+                sent += 1
+                self._read_position = message.position + 1
+            if self._should_stop:
+                return
+            self._read_position = self._scan.position
+            if self._queues.replicas.get(self._replica.group) is not self._replica:
+                raise LookupError(
+                    "the queue was deleted, or its replica was removed from this node; resume the "
+                    "replay if the queue still exists"
+                )
+        self._read_position = self._scan.end
+
+    @property
+    def _should_stop(self) -> bool:
+        if self._scheduler.now() - self._last_polled_at > UNPOLLED_TIMEOUT_S:
+            self._is_canceled = True
+        return self._is_canceled or bool(self._publisher.rejected)
+
+    async def _wait_until_publishable(self, started_at: float, sent: int) -> None:
+        publisher = self._publisher
+        due = started_at + sent / self._rate if self._rate else started_at
+        while not self._should_stop:
+            self.waiting = self._alarms.blocked
+            if self.waiting or not self._queues.can_route():
+                await asyncio.sleep(POLL_INTERVAL_S)
+            elif (ahead := due - self._scheduler.now()) > 0:
+                await asyncio.sleep(min(ahead, POLL_INTERVAL_S))
+            elif (
+                len(publisher.in_flight) >= MAX_IN_FLIGHT_MESSAGES
+                or publisher.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
+            ):
+                await publisher.wait()
+            else:
+                return
+
+    def _publish(self, message: StoredMessage) -> None:
+        vhost = self._metadata.state.vhosts.get(self._destination.vhost)
+        if vhost is None:
+            raise LookupError(f"vhost {self._destination.vhost!r} no longer exists")
+        route, queues = self._destination.find(vhost, message)
+        if not queues:
+            self.unroutable += 1
+            return
+        origin = {
+            "vhost": self._source.vhost,
+            "queue": self._source.name,
+            "position": message.position,
+            "time": Timestamp(message.stamp // 1000),
+            "replay": self.id,
+        }
+        mark = {REPLAYED_FROM: encode_field(REPLAYED_FROM, origin)}
+        header = rewrite_header(mark_republished(message.header), mark, DEDUPLICATION_HEADERS)
+        if self._destination.queue is None:
+            self._queues.exchange_taps.observe(vhost, route, header, message.body)
+        self._publisher.publish(message.position, queues, route, header, message.body)
+
+    def _fail(self, reason: str) -> None:
+        self.error = reason
+        self._end("failed")
+
+    def _end(self, state: JobState) -> None:
+        self.state, self.waiting, self.ended_at = state, "", self._scheduler.now()
+
+
+PLAN_TIME_LIMIT_S = 1.5
+"""Time limit of one planning call. The caller continues from the returned position."""
+MAX_PREVIEW = 100
+MAX_SUMMARY_KEYS = 1000
+"""Maximum number of distinct routing keys in one response, which bounds its size."""
+MAX_FINISHED_JOBS = 200
+"""Number of finished jobs whose status can still be requested."""
+CANCEL_TIMEOUT_S = 4.0
+"""How long a canceled job waits for the confirms of its in-flight messages."""
+
+
+class ReplayApi(ManagementApi):
+    """Replay methods. A job starts on the queue's leader, and stays on that node if the leader changes."""
+
+    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+        super().__init__(cluster, messaging)
+        self._new_job = partial(ReplayJob, cluster, messaging)
+        self._jobs: dict[str, ReplayJob] = {}
+
+    # -- methods --------------------------------------------------------------------------------------
+
+    async def do_replay_plan(self, command: api.PlanReplay, queue: LeaderQueue) -> api.ReplayPlan:
+        criteria = _filter(command)
+        if command.to_queue is not None or command.to_exchange is not None:
+            self._destination(command)
+        replica = queue.replica
+        first, end = _range(replica, command)
+        begin = max(first, command.resume_at)
+        preview = min(command.preview, MAX_PREVIEW)
+        gaps: dict[int, str] = {}
+        summary, reads_all = _Summary(), command.inspect or not criteria.matches_all
+        history = HistoryScan(replica, begin, end, criteria, gaps)
+        previews = await _scan(history, summary, preview, reads_all=reads_all)
+        count, size, at = summary.inspected, summary.bytes, history.position
+        if not reads_all:
+            # Positions are dense, so the remaining messages can be counted without reading them.
+            count, at = end - max(begin, oldest_position(replica.state)), end
+            size = round(size * count / max(summary.inspected, 1))
+        return {
+            "oldest": oldest_position(replica.state),
+            "first": first,
+            "end": end,
+            "counted_to": at,
+            "count": count,
+            "bytes": size,
+            "messages": previews,
+            "search_gaps": Counter(gaps.values()),
+            "summary": summary.as_json(),
+        }
+
+    async def do_replay_start(self, command: api.StartReplay, queue: LeaderQueue) -> Replay:
+        info, replica, _ = queue
+        criteria = _filter(command)
+        job_id = command.id
+        destination = self._destination(command)
+        rate = command.rate
+        running = self._jobs.get(job_id)
+        if running is not None and running.state == "running":
+            return running.report()
+        first, end = command.first, command.end
+        if end > replica.state.next_position:
+            raise bad_params(
+                f"'end' is {end}, but queue {info.name!r} has received only "
+                f"{replica.state.next_position} messages"
+            )
+        self._prune_finished_jobs()
+        job = self._jobs[job_id] = self._new_job(
+            job_id, info, replica, (first, end, criteria), destination, rate
+        )
+        return job.report()
+
+    async def do_replay_status(self, command: api.GetReplayStatus) -> Replay:
+        return await self._call_job_node(command)
+
+    async def do_replay_cancel(self, command: api.CancelReplay) -> Replay:
+        return await self._call_job_node(command)
+
+    async def _call_job_node(self, command: api.GetReplayStatus) -> Replay:
+        node_name, job_id = command.node, command.id
+        if node_name == self._local.me.name:
+            job = self._jobs.get(job_id)
+            if job is None:
+                raise not_found(f"{node_name} has not run replay {job_id!r} since it started")
+            if isinstance(command, api.CancelReplay):
+                await job.cancel(CANCEL_TIMEOUT_S)
+            return job.report()
+        peer = next(
+            (peer for peer in self._peers.links if self._directory.node_name(peer) == node_name), None
+        )
+        if peer is None:
+            raise unavailable(f"{node_name} is unreachable from {self._local.me.name}")
+        return await self._calls.call_node(peer, command)
+
+    def _destination(self, command: api.ReplayRequest[Any]) -> Destination:
+        vhost_name = command.vhost if command.to_vhost is None else command.to_vhost
+        queue, exchange = command.to_queue, command.to_exchange
+        key = command.to_routing_key
+        if (queue is None) == (exchange is None):
+            raise bad_params("specify exactly one of 'to_queue' and 'to_exchange'")
+        check_exists(self._vhost(vhost_name), queue=queue, exchange=exchange or None)
+        if key is not None and len(key.encode("utf-8", "surrogateescape")) > 255:
+            raise bad_params("'to_routing_key' is longer than 255 bytes")
+        return Destination(vhost_name, queue, exchange, key)
+
+    def _prune_finished_jobs(self) -> None:
+        finished = sorted(
+            (job for job in self._jobs.values() if job.state != "running"), key=lambda j: j.ended_at
+        )
+        for job in finished[: max(0, len(finished) - MAX_FINISHED_JOBS + 1)]:
+            del self._jobs[job.id]
+
+
+@dataclass(slots=True)
+class _Summary:
+    """The routing keys, sizes and priorities of the messages that were read to preview a replay."""
+
+    inspected: int = 0
+    bytes: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
+    sizes: Counter[str] = field(default_factory=Counter)
+    priorities: set[int] = field(default_factory=set)
+    has_deduplication_header: bool = False
+
+    def add(self, message: StoredMessage) -> None:
+        self.inspected += 1
+        self.bytes += len(message.body)
+        key = split_route(message.route)[1].encode("utf-8", "surrogateescape").decode("utf-8", "replace")
+        if key in self.counts or len(self.counts) < MAX_SUMMARY_KEYS:
+            self.counts[key] += 1
+            self.sizes[key] += len(message.body)
+        # Decoding every header would keep the node's event loop busy for much longer.
+        place = property_offset(message.header, PRIORITY_FLAG)
+        self.priorities.add(0 if place is None else message.header[place])
+        self.has_deduplication_header |= DEDUPLICATION_HEADER.encode() in message.header
+
+    def as_json(self) -> api.ReplaySummary:
+        return {
+            "inspected": self.inspected,
+            "counts": self.counts,
+            "sizes": self.sizes,
+            "priorities": sorted(self.priorities),
+            "has_deduplication_header": self.has_deduplication_header,
+        }
+
+
+async def _scan(history: HistoryScan, summary: _Summary, preview: int, *, reads_all: bool) -> list[Message]:
+    """Add messages to ``summary`` for up to ``PLAN_TIME_LIMIT_S``, and return the first ``preview`` messages."""
+    previews: list[Message] = []
+    started_at = perf_counter()
+    async for messages in history.entries():
+        for message in messages:
+            summary.add(message)
+        previews += [_preview(message) for message in messages[: preview - len(previews)]]
+        if perf_counter() - started_at > PLAN_TIME_LIMIT_S or (not reads_all and len(previews) >= preview):
+            break
+    return previews
+
+
+def _preview(message: StoredMessage) -> Message:
+    row = message_to_json(message.route, message.header, message.body, api.DEFAULT_PREVIEW_BYTES)
+    return {**row, "position": message.position, "at": message.stamp / 1000}
+
+
+def _range(replica: QueueReplica, command: api.PlanReplay) -> tuple[int, int]:
+    """Return the [first, end) queue positions that a replay requests, limited to the retained messages."""
+    low, high = oldest_position(replica.state), replica.state.next_position
+    first = low if command.first is None else command.first
+    end = high if command.end is None else command.end
+    if command.since is not None:
+        first = max(first, position_at(replica, command.since))
+    if command.until is not None:
+        end = min(end, position_at(replica, command.until))
+    first = max(low, min(first, high))
+    return first, max(first, min(end, high))
+
+
+def _filter(command: api.ReplayRequest[Any]) -> HistoryFilter:
+    return HistoryFilter(command.match_key, command.match_headers, parse_search(command.search))

@@ -1,0 +1,216 @@
+"""Resource alarms: publishers are blocked while this node or a peer is low on memory or disk space.
+
+Clients that only consume, acknowledge or delete are not blocked, so they can clear the alarm. See
+``core/amqp/limits.py``.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import logging
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from brokers.embedded.engine.node.cluster.peers import REPLY
+from brokers.embedded.engine.node.resource_limits import ResourceLimits
+from brokers.embedded.engine.node.scheduler import Phase
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
+    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+DISK_FREE_LIMIT_SEGMENTS = 4
+"""Publishing is blocked when the free space is below this many log segments per node on the machine (RabbitMQ's
+disk_free_limit).
+
+The rest is for in-flight publishes and dead letters: a dead letter takes space before the segment of its original
+message is freed.
+"""
+DISK_RESERVE_FRACTION = 0.25
+"""Fraction of the disk limit that even in-flight publishes and dead letters may not use."""
+CLEAR_FACTOR = 0.9
+"""Hysteresis: an alarm clears only when the value is on the safe side of its limit by this factor."""
+INPUT_MEMORY_FRACTION = 0.25
+"""Fraction of the memory limit for partly received messages and open transactions.
+
+One message of the maximum size always fits, except during a memory alarm.
+"""
+THROTTLE_ABOVE_BYTES = 16 << 20
+"""Publishers are throttled, without an alarm, above this many uncommitted bytes.
+
+A larger backlog on a slow disk would add latency for all clients.
+"""
+RESUME_BELOW_BYTES = THROTTLE_ABOVE_BYTES // 2
+COLLECT_INTERVAL_S = 10.0
+"""Minimum time between full garbage collections while memory is over the limit. Each one stalls the event loop."""
+RESUME_BATCH_SIZE = 32
+"""Maximum number of blocked connections to resume per tick. Each may have a full read (256 KiB) to process."""
+
+NO_LEASE_ALARM_AFTER_S = 2.0
+"""Publishers are blocked while the topology lease is expired, and get ``connection.blocked`` after this long."""
+
+MEMORY, DISK = "memory", "disk"
+NO_LEASE = "this node cannot confirm its topology with a majority of the cluster"
+
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_log = logging.getLogger(__name__)
+
+
+def resident_bytes() -> int:
+    """Return the resident set size of this process."""
+    with open("/proc/self/statm", encoding="ascii") as file:
+        return int(file.read().split()[1]) * _PAGE_BYTES
+
+
+class Alarms:
+    """Monitors memory, disk space, uncommitted publishes and event loop delay."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        queues: Queues,
+        flow: PublishFlowControl,
+        input_memory: InputMemory,
+        *,
+        max_message_size: int,
+        exempt_bytes: Callable[[], int],
+    ) -> None:
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
+        self._queues = queues
+        self._flow = flow
+        self._input_memory = input_memory
+        self._exempt_bytes = exempt_bytes
+        self._max_message_size = max_message_size
+        nodes = sum(1 for other in self._local.config.nodes if other.host == self._local.me.host)
+        self._nodes_per_disk = nodes
+        """The number of replicas of one message that may be written to the same disk."""
+        segment = self._replication.log.segment_bytes
+        limits = ResourceLimits.from_environment(nodes, DISK_FREE_LIMIT_SEGMENTS * segment * nodes)
+        self.memory_limit, self.disk_limit = queues.memory.limit_bytes, limits.disk_free_bytes
+        self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
+        self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)
+        self._collect_at = 0.0
+        self.active: frozenset[str] = frozenset()
+        """The alarms of this node."""
+        self._peer_alarms: dict[int, frozenset[str]] = {}
+        self._disk_headroom: dict[int, float] = {}
+        """Disk bytes available for in-flight publishes, by node."""
+        self._is_throttling = False
+        self._lease_valid_at = 0.0
+        self.blocked = ""
+        """The reason why publishers are blocked. Empty if they are not blocked or only throttled."""
+        self._cluster_alarms: frozenset[str] = frozenset()
+        """The alarms of all live nodes, as of the last tick."""
+        self.delay = 0.0
+        """Moving average of the event loop delay, in seconds."""
+        cluster.scheduler.on_tick(Phase.THROTTLE, self._record_loop_delay, self.tick)
+        cluster.scheduler.on_tick(Phase.SLOW_CHECKS, self.check)
+
+    def _record_loop_delay(self) -> None:
+        self.delay += 0.05 * (max(0.0, self._scheduler.tick_delay) - self.delay)
+
+    def on_peer_report(self, node: int, row: dict[str, Any]) -> None:
+        """Record a peer's alarms and free disk space. An alarm on any node blocks publishers on all nodes."""
+        self._peer_alarms[node] = frozenset(row["alarms"])
+        self._disk_headroom[node] = row["disk_free"] - DISK_RESERVE_FRACTION * row["disk_limit"]
+        self.tick()
+
+    def tick(self) -> None:
+        """Block or unblock publishers. Called on every tick and for every report from a peer."""
+        reason = self._blocked_reason()
+        if reason != self.blocked:
+            self.blocked = reason
+            _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
+        load, peers = self._queues.load, self._peers
+        uncommitted = load.bytes - self._exempt_bytes()
+        load.blocked = DISK in self._cluster_alarms
+        self._is_throttling = (
+            uncommitted > (self._resume_bytes if self._is_throttling else self.throttle_bytes)
+            or load.allowance <= 0
+            or any(peers.is_backlogged(node, REPLY) for node in peers.links)
+        )
+        if self.blocked or self._is_throttling or not self._lease.is_valid():
+            self._flow.hold(self.blocked)
+        else:
+            self._flow.release(RESUME_BATCH_SIZE)
+
+    def check(self) -> None:
+        """Raise and clear this node's alarms. Called about twice a second."""
+        log = self._replication.log
+        alarms = set()
+        limit = self.memory_limit * (CLEAR_FACTOR if MEMORY in self.active else 1)
+        memory, free = self._reclaim_memory(limit), log.free_bytes()
+        if memory > limit:
+            alarms.add(MEMORY)
+        limit = self.disk_limit / (CLEAR_FACTOR if DISK in self.active else 1)
+        if free < limit or log.stats().full:
+            alarms.add(DISK)
+        for alarm in alarms - self.active:
+            _log.error(
+                "%s alarm: %d bytes used (limit %d), %d bytes of disk free (limit %d)",
+                *(alarm, memory, self.memory_limit, free, self.disk_limit),
+            )
+        for alarm in self.active - alarms:
+            _log.warning("%s alarm cleared", alarm)
+        self.active = frozenset(alarms)
+        self._disk_headroom[self._local.me.id] = free - DISK_RESERVE_FRACTION * self.disk_limit
+        self._allocate_disk_headroom()
+        self.tick()
+        input_memory = self._input_memory
+        largest = 0 if MEMORY in alarms else self._max_message_size + (1 << 20)
+        input_memory.limit = max(int(self.memory_limit * INPUT_MEMORY_FRACTION), largest)
+        input_memory.enforce_limit(self._scheduler.awake())
+
+    def _reclaim_memory(self, alarm_bytes: float) -> int:
+        """Free memory if it is low, and return the resident size.
+
+        A result above the memory limit is measured with empty caches, so that a cache cannot raise an alarm.
+        """
+        memory = resident_bytes()
+        if not self._queues.memory.adjust(memory):
+            return memory
+        if memory > alarm_bytes and self._scheduler.awake() >= self._collect_at:
+            # Closed connections leave reference cycles, and a node without traffic never collects them.
+            self._collect_at = self._scheduler.awake() + COLLECT_INTERVAL_S
+            gc.collect()
+        _trim_heap()
+        return min(memory, resident_bytes())
+
+    def _allocate_disk_headroom(self) -> None:
+        """Limit the bytes that this node's clients may publish, so that no node's disk fills up.
+
+        Only half of the headroom is allocated, because the peers' reports predate the latest publishes.
+        """
+        live = self._directory.live_nodes()
+        headroom = max(
+            0.0,
+            min(self._disk_headroom[node] for node in live if node in self._disk_headroom)
+            / self._nodes_per_disk,
+        )
+        self._queues.allow(headroom / 2 / len(live), headroom)
+
+    def _blocked_reason(self) -> str:
+        live = self._directory.live_nodes()
+        cluster_alarms = self.active.union(*(a for node, a in self._peer_alarms.items() if node in live))
+        self._cluster_alarms = cluster_alarms
+        if cluster_alarms:
+            return f"low on {' & '.join(sorted(cluster_alarms))}"
+        if self._lease.is_valid() or not self._local.ready.is_set():
+            self._lease_valid_at = self._scheduler.awake()
+        return NO_LEASE if self._scheduler.awake() - self._lease_valid_at >= NO_LEASE_ALARM_AFTER_S else ""
+
+
+def _trim_heap() -> None:
+    """Return freed memory to the operating system, so that the resident size reflects actual use."""
+    try:
+        ctypes.CDLL("libc.so.6").malloc_trim(0)
+    except (OSError, AttributeError):
+        _log.debug("malloc_trim is not available in this C library")

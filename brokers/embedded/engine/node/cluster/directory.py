@@ -1,0 +1,35 @@
+"""Looks up the names of nodes and queues, and which nodes are reachable."""
+
+from __future__ import annotations
+
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.node.cluster.peers import Peers
+from brokers.embedded.engine.node.local_node import LocalNode
+
+
+class Directory:
+    """Looks up node names, queue names and reachable nodes in the metadata and the peer links."""
+
+    def __init__(self, metadata: Metadata, local: LocalNode, peers: Peers) -> None:
+        self._metadata = metadata
+        self._local = local
+        self._peers = peers
+        self.last_frame_at: dict[int, float] = {}
+        """Event loop time of the latest message from each peer. Written by ``PeerDispatcher``."""
+
+    def live_nodes(self) -> list[int]:
+        """Return the IDs of this node and of all connected peers, in ascending order."""
+        return sorted((self._local.me.id, *self._peers.links))
+
+    def node_name(self, node: int) -> str:
+        info = self._metadata.state.nodes.get(node)
+        return info.name if info is not None else f"node{node}"
+
+    def queue_name(self, group: int) -> str:
+        """Return a description of a queue for log lines and error messages."""
+        info = self._metadata.state.by_group.get(group)
+        return f"group {group}" if info is None else f"queue '{info.name}' in vhost '{info.vhost}'"
+
+    def last_contact(self, node: int) -> float:
+        """Return the loop time of a peer's latest message, or this node's start time if there was none."""
+        return self.last_frame_at.get(node, self._local.started)

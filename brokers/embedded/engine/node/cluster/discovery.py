@@ -1,0 +1,73 @@
+"""Answers the machines that look for the cluster, and records when hosts were removed (see ``core.formation``)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.discovery import MachineState
+from brokers.embedded.engine.core.formation import KnownNode, Member
+from brokers.embedded.engine.files import write_atomically
+from brokers.embedded.engine.node.cluster.peers import SUSPECT_AFTER_S, Peers
+from brokers.embedded.engine.node.cluster.rpc import Api
+from brokers.environment import MAX_REJOIN_DELAY_S
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.lease import TopologyLease
+    from brokers.embedded.engine.core.metadata.state_machine import Metadata
+    from brokers.embedded.engine.node.local_node import LocalNode
+
+_REMOVALS_FILE: Final = "removals.json"
+
+
+class DiscoveryApi(Api):
+    """Reports this node's view of the membership. It needs no majority."""
+
+    def __init__(self, metadata: Metadata, local: LocalNode, peers: Peers, lease: TopologyLease) -> None:
+        super().__init__(metadata)
+        self._local = local
+        self._peers = peers
+        self._lease = lease
+
+    async def do_discover(self, command: api.Discover) -> MachineState:
+        config, state = self._local.config, self._state
+        # The metadata is empty or outdated until a leader has confirmed the log.
+        nodes = {
+            node.id: KnownNode(
+                node.id, node.name, node.host, node.certificate, False, self._linked_boot(node.id)
+            )
+            for node in config.nodes
+        }
+        for info in state.nodes.values():
+            certificate, boot = info.addresses.get("certificate", ""), self._linked_boot(info.id)
+            nodes[info.id] = KnownNode(info.id, info.name, info.machine, certificate, bool(info.boot), boot)
+        next_id = state.next_node if self._local.has_joined else 0
+        is_serving = self._local.has_joined and self._lease.is_valid()
+        # Read last: a removal is recorded before its node leaves the configuration.
+        removals = await asyncio.to_thread(_read_removals, config.folder)
+        ages = tuple((host, max(0.0, time.time() - at)) for host, at in removals.items())
+        return {
+            "member": Member(config.host, config.cluster_id, is_serving, tuple(nodes.values()), next_id, ages)
+        }
+
+    def _linked_boot(self, node: int) -> int:
+        if node == self._local.me.id:
+            return self._local.boot
+        return self._peers.links[node].boot if self._peers.silence(node) < SUSPECT_AFTER_S else 0
+
+
+def record_removals(folder: Path, hosts: Iterable[str]) -> None:
+    """Store the current time as that of the removal of ``hosts``."""
+    now = time.time()
+    recent = {host: at for host, at in _read_removals(folder).items() if now - at < MAX_REJOIN_DELAY_S}
+    write_atomically(folder / _REMOVALS_FILE, json.dumps(recent | dict.fromkeys(hosts, now)).encode())
+
+
+def _read_removals(folder: Path) -> dict[str, float]:
+    path = folder / _REMOVALS_FILE
+    return json.loads(path.read_bytes()) if path.exists() else {}

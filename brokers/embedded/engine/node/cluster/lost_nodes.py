@@ -1,0 +1,120 @@
+"""Deletes the transient queues of nodes that are lost, so that clients can declare them again elsewhere.
+
+Only the metadata leader declares a node lost, and only for time during which it was in contact with a majority.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import Destination, NodeInfo, ResourceKind
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.scheduler import Phase
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.cluster.isolation import Isolation
+    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+ISOLATION_MARGIN_S = 1.0
+"""A silent node is lost this long after the isolation timeout, counted from the loss of its link. By then it has
+closed its clients' connections, so two clients never own the same exclusive queue."""
+RETRY_INTERVAL_S = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+def depends_on_absent_node(state: MetadataState, live: Collection[int], vhost: str, method: Method) -> bool:
+    """Return whether ``method`` declares something that will be deleted if a node outside ``live`` is lost.
+
+    That is one of the node's transient queues, or an auto-delete exchange that leads only to such queues.
+    """
+    virtual_host = state.vhosts.get(vhost)
+    if virtual_host is None:
+        return False
+    target: Destination
+    if isinstance(method, QueueDeclare):
+        target = ResourceKind.QUEUE, method.queue
+    elif isinstance(method, ExchangeDeclare):
+        target = ResourceKind.EXCHANGE, method.exchange
+    else:
+        return False
+    return any(node not in live and _is_deleted_with_node(virtual_host, target, node) for node in state.nodes)
+
+
+def _is_deleted_with_node(vhost: VHost, target: Destination, node: int) -> bool:
+    """Return whether a queue or exchange may be deleted along with the transient queues of ``node``."""
+    seen = {target}
+    pending = [target]
+    while pending:
+        kind, name = pending.pop()
+        if kind is ResourceKind.QUEUE:
+            if name not in vhost.queues or vhost.queues[name].home != node:
+                return False
+            continue
+        bindings = vhost.bindings_from(name)
+        if not bindings or not vhost.exchanges[name].auto_delete:
+            return False
+        next_targets = {binding.target for binding in bindings} - seen
+        seen |= next_targets
+        pending += next_targets
+    return True
+
+
+class LostNodes:
+    """Tracks how long each peer has been unreachable, and declares it lost after a timeout."""
+
+    def __init__(self, cluster: ClusterLayer, queues: Queues, isolation: Isolation) -> None:
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
+        self._queues = queues
+        self._isolation = isolation
+        self._absent_since: dict[int, float] = {}
+        self._retry_at: dict[int, float] = {}
+        """The lost nodes, each with the time at which to propose ``node_lost`` again."""
+        cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
+
+    def unreachable(self) -> set[int]:
+        """Return the nodes that have no link but are not yet lost."""
+        return self._metadata.state.nodes.keys() - self._directory.live_nodes() - self._retry_at.keys()
+
+    def tick(self) -> None:
+        now, has_lease = self._scheduler.awake(), self._lease.is_valid()
+        for other in list(self._metadata.state.nodes.values()):
+            if other.id == self._local.me.id or other.id in self._peers.links:
+                self._absent_since.pop(other.id, None)
+                self._retry_at.pop(other.id, None)
+            elif not has_lease:
+                self._absent_since[other.id] = now  # It may be this node that is cut off.
+            elif now - self._absent_since.setdefault(other.id, now) >= self._timeout_for(other.id):
+                self._declare_lost(other, now)
+
+    def _timeout_for(self, node: int) -> float:
+        if node in self._peers.stopped or node in self._lease.released:
+            return 0.0  # Its process has ended.
+        return self._isolation.timeout_s + ISOLATION_MARGIN_S
+
+    def _declare_lost(self, other: NodeInfo, now: float) -> None:
+        if other.id not in self._retry_at:
+            self._queues.peer_lost(other.id)
+        elif now < self._retry_at[other.id]:
+            return
+        self._retry_at[other.id] = now + RETRY_INTERVAL_S
+        if self._replication.multi.is_leader(METADATA_GROUP) and self._metadata.state.transient_queues_on(
+            other.id
+        ):
+            _log.warning("%s is lost: deleting its transient queues", other.name)
+            # Proposed directly, not submitted: the verdict must never be forwarded to a later leader.
+            command = commands.node_lost(other.id, other.boot)
+            self._replication.propose(METADATA_GROUP, commands.encode_command(command))

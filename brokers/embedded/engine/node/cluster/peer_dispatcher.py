@@ -1,0 +1,77 @@
+"""Passes peer connects, disconnects and messages on to the components that handle them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from brokers.embedded.engine.node.cluster.machines import Machines
+from brokers.embedded.engine.node.cluster.metadata_forwarder import MetadataForwarder
+from brokers.embedded.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, RAFT, REPLY, SESSION
+from brokers.embedded.engine.node.layers import ClusterLayer
+from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.queues.manager import Queues
+
+
+class PeerDispatcher:
+    """Routes peer connects, disconnects and incoming messages to Raft, the queues, the topology lease and RPC."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        queues: Queues,
+        machines: Machines,
+        replies: Replies,
+        forwarder: MetadataForwarder,
+        *,
+        on_json: Callable[[int, bytes], None],
+    ) -> None:
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._peers = cluster.peers
+        self._replication = cluster.replication
+        self._lease = cluster.lease
+        self._calls = cluster.calls
+        self._queues = queues
+        self._machines = machines
+        self._replies = replies
+        self._forwarder = forwarder
+        self._on_json = on_json
+
+    def on_peer_up(self, node: int, boot: int) -> None:
+        self._lease.peer_up(node)
+        self._replication.multi.link_up(node, boot, self._scheduler.now())
+        self._queues.peer_up(node)
+        self._machines.send_members(node)
+        self._scheduler.wake()
+
+    def on_peer_down(self, node: int) -> None:
+        self._replication.multi.link_down(node, self._scheduler.now())
+        self._queues.peer_down(node, is_rerouted=node in self._peers.links)
+        self._lease.peer_down(node)
+        self._calls.peer_down(node)
+        self._scheduler.wake()
+
+    def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
+        try:
+            self._directory.last_frame_at[node] = self._scheduler.now()
+            if channel in (SESSION, DELIVERY):
+                self._queues.receive(node, frame, rest)
+            elif channel == RAFT:
+                self._replication.receive(node, frame, rest)
+            elif channel == JSON:
+                self._on_json(node, frame)
+            elif channel == LEASE:
+                self._lease.receive(node, frame)
+            elif channel == COMMAND:
+                self._forwarder.receive(frame)
+            elif channel == REPLY:
+                self._replies.receive(node, frame, rest)
+            else:
+                raise ValueError(
+                    f"a peer node sent a frame on unknown channel {channel} of the inter-node protocol"
+                )
+            self._scheduler.wake()
+        except ValueError:
+            raise  # The frame is malformed. ``PeerLink`` closes the link.
+        except Exception as error:
+            self._scheduler.fail(error)  # A local bug has left an operation half done.

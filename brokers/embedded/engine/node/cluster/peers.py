@@ -1,0 +1,673 @@
+"""Peer links: one reliable, mutually authenticated TCP connection for each pair of nodes.
+
+Nodes report how far their logs are synced, and record the positions of their peers. A node that returns with
+a shorter log has lost acknowledged data, and learns that during the handshake, before anything else.
+
+The node with the higher ID dials. ``core/peer_stream.py`` defines the framing. Frames for an unreachable node
+are dropped, as are frames in flight when a link breaks. Raft and the queue sessions resend what they need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from math import inf
+from struct import Struct
+from struct import error as struct_error
+from typing import Any, Final, Protocol, cast
+
+from brokers.embedded.engine import machine_keys, resolver
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.config import NodeConfig, local_address
+from brokers.embedded.engine.control import auth, port
+from brokers.embedded.engine.control.gate import Admission
+from brokers.embedded.engine.control.protocol import ControlError, auth_failed
+from brokers.embedded.engine.core.peer_stream import Inbox, Outbox
+from brokers.embedded.engine.credentials import Keyring
+from brokers.embedded.engine.node.clocks import SteadyClock
+from brokers.embedded.engine.node.cluster.relay import Relay, Route, Tunnel
+from brokers.embedded.engine.node.scheduler import TICK_S
+from brokers.embedded.engine.safe_log import unauthenticated_log
+from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
+
+RAFT, SESSION, JSON, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = range(10)
+"""The channels of a link.
+
+RAFT: consensus. SESSION: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
+topology leases and barriers. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position.
+TAKEN: flow control acknowledgements. COMMAND: commands for the metadata leader. RELAY: tunnels (``relay``).
+"""
+
+OUTDATED_PEER_ERROR: Final = "the peer runs a release that is too old for the cluster's format; upgrade it"
+MAX_CHANNEL_BACKLOG_BYTES: Final = 8 << 20
+"""Backlog per peer and channel above which producers must pause. See ``Peers.is_backlogged``."""
+REDIAL_INTERVAL_S: Final = 0.1
+CONNECT_TIMEOUT_S: Final = 2.0
+RELAY_AFTER_S: Final = 0.2
+"""Time without a responsive direct link to a peer after which traffic is relayed through a third node."""
+SUSPECT_AFTER_S: Final = 0.8
+"""A direct link that is silent for this long is replaced by a relay, if a third node still hears the peer.
+
+That happens before ``LINK_TIMEOUT_TICKS``, so the peer's consumers keep their messages.
+"""
+MIN_CARRIER_AGE_TICKS: Final = 150
+"""A direct link carries relayed traffic only when it is this old (3 s).
+
+After a restart or a partition, the direct link that is still missing is about to come up too.
+"""
+PROBE_ATTEMPTS: Final = 3
+HEARTBEAT_TICKS: Final = 25
+"""Ticks between heartbeats (half a second)."""
+LINK_TIMEOUT_TICKS: Final = 100
+"""A link that is silent for this many ticks (two seconds) is closed, because a route can fail or a process
+can freeze without notice.
+
+Counting ticks lets a node that was paused itself read its sockets first.
+"""
+
+_TAKEN_FRAME = Struct(">Q")
+_POSITION_FRAME = Struct(">QQ")
+_log = logging.getLogger(__name__)
+
+
+class PeerLink(asyncio.Protocol):
+    """One connection to a peer, including its handshake."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        expected: int | None,
+        admission: Admission | None = None,
+        challenge: auth.Challenge | None = None,
+    ) -> None:
+        self._peers = peers
+        self._challenge = challenge
+        """The challenge that the cluster port has already sent on an incoming connection."""
+        self._admission = admission
+        self._expected = expected
+        """The node that was dialed, or None for an incoming connection."""
+        self._handshake: auth.ClientHandshake | auth.ServerHandshake | None = None
+        self._has_answered = False
+        self._partial_line = b""
+        """The part of the next handshake line that has been received."""
+        self._inbox = Inbox()
+        self.outbox = Outbox()
+        self._timer: asyncio.TimerHandle
+        self.transport: asyncio.Transport
+        self.node = 0
+        """The peer's ID, once it is authenticated."""
+        self.newest_format = 0
+        """The newest format that the peer supports."""
+        self.boot = 0
+        self.host = ""
+        """The host that the peer reports for its machine."""
+        self.closed = False
+        self.silent_ticks = 0
+        """Ticks since data last arrived."""
+        self.age_ticks = 0
+        """Ticks since the handshake."""
+        self.via = 0
+        """The node that relays this link, or 0 if it is direct."""
+        self.secret = b""
+        self.certificate = ""
+        """With ``secret``, the credentials that the peer has authenticated with."""
+        self.is_outdated = False
+        """The link works, but is to be replaced by one with the current credentials."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport = cast(asyncio.Transport, transport)
+        self._timer = asyncio.get_running_loop().call_later(
+            auth.HANDSHAKE_TIMEOUT_S, self._on_handshake_timeout
+        )
+        if isinstance(transport, Tunnel):
+            self.via = transport.route.via
+        keyring = self._peers.keyring
+        if self._expected is not None:
+            self._handshake = auth.ClientHandshake(keyring.current, auth.PEER, self._peers.hello())
+        elif self._challenge is not None:
+            self._handshake = auth.ServerHandshake(keyring, auth.PEER, self._challenge)
+        else:
+            challenge = auth.Challenge((auth.PEER,), self._peers.hello())
+            self._handshake = server = auth.ServerHandshake(keyring, auth.PEER, challenge)
+            transport.write(server.challenge())
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed = True
+        self._timer.cancel()
+        if self._admission is not None:
+            self._admission.release()
+        self._peers.on_link_closed(self)
+
+    def data_received(self, data: bytes) -> None:
+        self.silent_ticks = 0
+        if self._handshake is not None:
+            data = self._continue_handshake(data)
+        if not data or self.closed:
+            return
+        try:
+            for channel, frame, rest in self._inbox.frames(data):
+                self._dispatch(channel, frame, rest)
+        except (ValueError, struct_error) as error:
+            self.fail(str(error))
+            return
+        taken = self._inbox.take_ack()
+        if taken is not None:
+            self.outbox.put(TAKEN, (_TAKEN_FRAME.pack(taken),))
+        if taken is not None or self.outbox.is_window_full:
+            self.flush()
+
+    def _dispatch(self, channel: int, frame: bytes, rest: bytes) -> None:
+        if channel == TAKEN:
+            self.outbox.on_ack(*_TAKEN_FRAME.unpack(frame))
+        elif channel == ALIVE:
+            self._peers.record_position(self.node, self.boot, _POSITION_FRAME.unpack(frame))
+        elif channel == RELAY:
+            self._peers.relay.receive(self.node, frame + rest)
+        else:
+            self._peers.handler.on_frame(self.node, channel, frame, rest)
+
+    def _continue_handshake(self, data: bytes) -> bytes:
+        data, self._partial_line = self._partial_line + data, b""
+        handshake = self._handshake
+        while handshake is not None and not self.closed:
+            line, newline, rest = data.partition(b"\n")
+            if not newline:
+                if len(data) > auth.MAX_HANDSHAKE_LINE_BYTES:
+                    self.fail("the peer's handshake line is too long")
+                self._partial_line = data
+                return b""
+            data = rest
+            try:
+                if isinstance(handshake, auth.ServerHandshake):
+                    reply = handshake.receive(line)
+                    hello = handshake.client_hello
+                elif not self._has_answered:
+                    answer = handshake.answer(line)
+                    # With an answer, the wrong node would replace its working link with this one.
+                    if problem := self._peers.address_problem(handshake.server_hello, self._expected):
+                        raise auth_failed(problem)
+                    self.transport.write(answer)
+                    self._has_answered = True
+                    continue
+                else:
+                    reply = b""
+                    handshake.finish(line)
+                    hello = handshake.server_hello
+                expected, self.certificate = self._identity()
+                self.secret = handshake.secret
+                if self.secret not in self._peers.keyring:
+                    raise auth_failed(
+                        "the cluster secret was rotated during the handshake, and the peer used the old one"
+                    )
+                if problem := self._peers.rejection_reason(hello, expected, self.certificate):
+                    # Reported in the handshake, so that the rejected peer can log the reason.
+                    raise auth_failed(problem)
+                self.transport.write(reply)
+                self._authenticated(hello)
+                handshake = None
+            except ControlError as error:
+                if isinstance(handshake, auth.ServerHandshake):
+                    self.transport.write(handshake.rejection(error))
+                self.fail(str(error))
+        return data
+
+    def _identity(self) -> tuple[int | None, str]:
+        """Return the peer's node ID, if it is known before the handshake, and its machine's certificate."""
+        if isinstance(self.transport, Tunnel):
+            # The relay is a member of the cluster, and has verified the certificate on its own link to that node.
+            peer = self.transport.route.peer
+            return peer, self._peers.certificate_of(peer)
+        return self._expected, machine_keys.peer_certificate(self.transport.get_extra_info("ssl_object"))
+
+    def _authenticated(self, hello: dict[str, Any]) -> None:
+        self._handshake = None
+        self._timer.cancel()
+        if self._admission is not None:
+            self._admission.authenticated()
+        self.node, self.boot = int(hello["id"]), int(hello["boot"])
+        self.newest_format = int(hello["newest"])
+        self.host = str(hello["host"])
+        self._peers.process_hello(hello)
+        self._peers.on_authenticated(self, self.boot)
+
+    def _on_handshake_timeout(self) -> None:
+        self.fail(f"no handshake within {auth.HANDSHAKE_TIMEOUT_S:g} s")
+        self.transport.abort()  # A graceful TLS shutdown would wait for the client.
+
+    def fail(self, reason: str) -> None:
+        """Close the link, and log ``reason`` unless it was the last one logged."""
+        if reason != self._peers.last_close_reason and not self.closed:
+            self._peers.last_close_reason = reason
+            address = self.transport.get_extra_info("peername")
+            log = _log if self.node else unauthenticated_log
+            log.warning("peer link %s to node %s closed: %s", address, self.node or self._expected, reason)
+        self.close()
+
+    def close(self) -> None:
+        self.closed = True
+        self.transport.close()
+
+    def flush(self) -> None:
+        """Write as many queued messages to the peer as flow control allows."""
+        data = self.outbox.take()
+        if data:
+            self.transport.write(data)
+
+
+class PeerHandler(Protocol):
+    """Handles the connects, disconnects and messages of all peers."""
+
+    def on_peer_up(self, node: int, boot: int) -> None: ...
+
+    def on_peer_down(self, node: int) -> None: ...
+
+    def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
+        """Handle a message. See ``Inbox.frames``."""
+
+
+class Peers:
+    """All peer links of a node. The callbacks run on the node's event loop.
+
+    ``synced()`` returns the synced position of this node's log, and ``format_()`` the cluster's format.
+    ``on_peer_record(node, boot, position)`` receives a connecting peer's record of this node's log.
+    """
+
+    handler: PeerHandler
+    """Set before the event loop runs. It depends on this object, so it cannot be an argument."""
+
+    def __init__(
+        self,
+        me: NodeConfig,
+        boot: int,
+        cluster: str,
+        keyring: Keyring,
+        sync_marker: SyncMarker,
+        clock: SteadyClock,
+        synced: Callable[[], Position],
+        format_: Callable[[], int],
+        tls: machine_keys.TlsContexts | None = None,
+        *,
+        on_peer_record: Callable[[int, int, Position], None],
+        scale_buffer: Callable[[int], int] = int,
+    ) -> None:
+        self._max_backlog_bytes = scale_buffer(MAX_CHANNEL_BACKLOG_BYTES)
+        self._me = me
+        self._boot = boot
+        self._cluster = cluster
+        self.keyring = keyring
+        self._sync_marker = sync_marker
+        self._clock = clock
+        self._synced = synced
+        self._format = format_
+        self._tls = tls
+        self._on_peer_record = on_peer_record
+        self.links: dict[int, PeerLink] = {}
+        self._dirty: set[PeerLink] = set()
+        self._server: asyncio.Server | None = None
+        self._dialers: dict[int, asyncio.Task[None]] = {}
+        self._closing = False
+        self.last_close_reason = ""
+        """Nodes redial immediately, so a repeated reason is logged only once."""
+        self._ticks = 0
+        self._peer_configs: dict[int, NodeConfig] = {}
+        self._rotating: Mapping[str, Collection[str]] = {}
+        self.relay = Relay(self._send_relayed, self._can_relay, lambda peer: PeerLink(self, None))
+        self.stopped: set[int] = set()
+        """Nodes on this machine whose process has ended: they closed their link and then refused a connection.
+
+        That proves nothing for another machine, where a firewall can have the same effect.
+        """
+        self._probes: dict[int, asyncio.Task[None]] = {}
+
+    def silence(self, node: int) -> float:
+        """Return the seconds since data arrived from ``node``, or infinity without a link."""
+        link = self.links.get(node)
+        return inf if link is None else link.silent_ticks * TICK_S
+
+    def linked_hosts(self) -> dict[int, str]:
+        """Return the hosts that the responsive peers report for themselves, by node ID."""
+        links = self.links.items()
+        return {node: link.host for node, link in links if self.silence(node) < SUSPECT_AFTER_S}
+
+    def certificate_of(self, node: int) -> str:
+        other = self._peer_configs.get(node)
+        return "" if other is None else other.certificate
+
+    def hello(self) -> dict[str, Any]:
+        """Return this node's handshake data: identity, format versions, time and the peers' synced log
+        positions.
+        """
+        records = ((node, *self._sync_marker.read(node)) for node in self._peer_configs)
+        return {
+            "id": self._me.id,
+            "name": self._me.name,
+            "host": self._me.host,
+            "boot": self._boot,
+            "cluster": self._cluster,
+            "format": self._format(),
+            "newest": NEWEST_FORMAT,
+            "time": [self._clock.now(), self._clock.in_use],
+            "logs": {str(node): [boot, *position] for node, boot, position in records if boot},
+        }
+
+    def process_hello(self, hello: dict[str, Any]) -> None:
+        """Process a peer's handshake data: its time, and its record of how far this node had synced its log.
+
+        This node's record of the peer's log stays unchanged until the peer's first heartbeat, which shows that
+        the peer has checked it.
+        """
+        self._clock.on_peer_time(*hello["time"])
+        boot, segment, size = hello["logs"].get(str(self._me.id), (self._boot, *ZERO_POSITION))
+        self._on_peer_record(int(hello["id"]), boot, (segment, size))
+
+    def record_position(self, node: int, boot: int, position: Position) -> None:
+        """Record that ``node``, running with the boot ID ``boot``, has synced its log up to ``position``."""
+        if position != ZERO_POSITION:
+            self._sync_marker.record(node, boot, position)
+
+    def rejection_reason(self, hello: dict[str, Any], expected: int | None, certificate: str = "") -> str:
+        """Return why a peer that knows the secret must still be rejected, or an empty string."""
+        if hello.get("cluster") != self._cluster:
+            return f"the peer belongs to cluster {hello.get('cluster')!r}, not {self._cluster!r}"
+        if not all(isinstance(hello.get(key), int) for key in ("id", "boot", "format", "newest")):
+            return (
+                f"the peer's handshake lacks a valid node ID, boot ID or data format version: {hello!r:.200}"
+            )
+        if hello["newest"] < self._format():
+            return OUTDATED_PEER_ERROR
+        if hello["format"] > NEWEST_FORMAT:
+            return "this node's release is too old for the cluster's format; upgrade this node"
+        if problem := self.address_problem(hello, expected):
+            return problem
+        node_id = hello["id"]
+        if not self.is_trusted(node_id, certificate):
+            return (
+                f"the cluster has no node {node_id} on the peer's machine; if that node was removed, stop it"
+            )
+        link = self.links.get(node_id)
+        if self._tls is not None and link is not None and not link.closed and link.boot != hello["boot"]:
+            # The link of a process that has ended closes, or times out, before long.
+            return (
+                f"another process is still connected as node {node_id}; a copied volume must not be started"
+            )
+        return ""
+
+    def address_problem(self, hello: dict[str, Any], expected: int | None) -> str:
+        """Return why a node of this cluster is not the one that belongs at its address, or an empty string."""
+        node_id = hello.get("id")
+        if hello.get("cluster") != self._cluster or not isinstance(node_id, int):
+            return ""
+        if node_id == self._me.id or (expected is not None and node_id != expected):
+            return f"the peer is node {node_id}, but node {expected} was expected"
+        known = self._peer_configs.get(node_id)
+        if self._tls is not None and known is not None and (host := hello.get("host")) != known.host:
+            # It may be a copy of that node. ``Locator`` decides.
+            return f"the move of {known.name} from {known.host} to {host!r:.260} is not verified yet"
+        return ""
+
+    def is_trusted(self, node: Any, certificate: str) -> bool:
+        """Return whether ``certificate`` identifies the machine of the peer ``node``."""
+        return self._tls is None or (
+            node in self._peer_configs and certificate in self._certificates(self._peer_configs[node])
+        )
+
+    def _certificates(self, node: NodeConfig) -> set[str]:
+        return machine_keys.accepted_certificates(node.certificate, self._rotating.values())
+
+    def trust(self, rotating: Mapping[str, Collection[str]]) -> None:
+        """Accept the members' certificates and, during a rotation, the ``rotating`` ones of their machines."""
+        self._rotating = rotating
+        if self._tls is not None:
+            me = replace(self._me, certificate=self._tls.own_certificate)
+            self._tls.set_trusted(
+                set[str]().union(*map(self._certificates, (me, *self._peer_configs.values())))
+            )
+
+    def redial(self) -> None:
+        """Replace the direct links that this node dials. Each stays in use until its successor is authenticated."""
+        for link in self.links.values():
+            link.is_outdated = link.node < self._me.id and not link.via
+
+    @property
+    def is_redialing(self) -> bool:
+        return any(link.is_outdated for link in self.links.values())
+
+    def revoked_links(self) -> list[PeerLink]:
+        """Return the links whose secret or certificate is no longer accepted."""
+        return [
+            link
+            for link in self.links.values()
+            if link.secret not in self.keyring or not self.is_trusted(link.node, link.certificate)
+        ]
+
+    async def start(
+        self,
+        others: Iterable[NodeConfig],
+        accept_control: port.Acceptor,
+        accept_tunnel: port.Acceptor | None = None,
+    ) -> None:
+        """Listen on the cluster port for peers and control clients, and keep dialing every node with a lower ID."""
+        self.set_members(others)
+        acceptors: dict[str, port.Acceptor] = {
+            auth.PEER: partial(PeerLink, self, None),
+            **({auth.TUNNEL: accept_tunnel} if accept_tunnel and self._tls else {}),
+            auth.CONTROL: accept_control,
+        }
+        self._server = await port.listen(self._me.host, self._me.peer, acceptors, self.hello, self._tls)
+
+    def set_members(self, others: Iterable[NodeConfig]) -> None:
+        """Set the other nodes of the cluster: dial the new ones, and disconnect the removed ones."""
+        members = {other.id: other for other in others}
+        for outdated in [
+            node_id for node_id in self._dialers if members.get(node_id) != self._peer_configs[node_id]
+        ]:
+            self._dialers.pop(outdated).cancel()
+        self._peer_configs = members
+        self.trust(self._rotating)
+        for node_id in [node_id for node_id in self.links if node_id not in members]:
+            self.links[node_id].close()
+        for node_id, other in members.items():
+            if node_id < self._me.id and node_id not in self._dialers:
+                self._dialers[node_id] = asyncio.get_running_loop().create_task(self._connect(other))
+
+    async def _connect(self, other: NodeConfig) -> None:
+        """Maintain a direct link to ``other``, and a relayed one while that fails."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._dial(other))
+            tasks.create_task(self._dial_through_relays(other.id))
+
+    async def _dial_through_relays(self, node: int) -> None:
+        link: PeerLink | None = None
+        attempts = count()
+        was_missing = False
+        while not self._closing:
+            await asyncio.sleep(RELAY_AFTER_S)
+            is_missing = self.silence(node) >= SUSPECT_AFTER_S and (link is None or link.closed)
+            relays = sorted(filter(self._can_relay, self.links)) if is_missing and was_missing else []
+            was_missing = is_missing
+            if relays:
+                link = PeerLink(self, node)
+                self.relay.open(Route(relays[next(attempts) % len(relays)], node, secrets.randbits(64)), link)
+
+    def _can_relay(self, node: int) -> bool:
+        link = self.links.get(node)
+        is_direct = link is not None and not link.via and link.age_ticks >= MIN_CARRIER_AGE_TICKS
+        return is_direct and self.silence(node) < SUSPECT_AFTER_S / 2
+
+    def _send_relayed(self, node: int, parts: list[bytes], lane: int) -> bool:
+        link = self.links.get(node)
+        if link is None or link.closed or link.via:
+            return False
+        link.outbox.put(RELAY, parts, lane)
+        link.flush()
+        return True
+
+    async def _probe(self, other: NodeConfig) -> None:
+        """Add ``other`` to ``stopped`` if it refuses connections. A process may close its listener last."""
+        loop = asyncio.get_running_loop()
+        for _ in range(PROBE_ATTEMPTS):
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    transport, _ = await loop.create_connection(
+                        asyncio.Protocol, self._address_of(other), other.peer
+                    )
+            except ConnectionRefusedError:
+                self.stopped.add(other.id)
+                return
+            except (OSError, TimeoutError) as error:
+                _log.debug("Cannot tell whether %s is running: %r", other.name, error)
+            else:
+                transport.close()
+            await asyncio.sleep(REDIAL_INTERVAL_S)
+
+    def _address_of(self, other: NodeConfig) -> str:
+        return local_address(other.host) if other.host == self._me.host else other.host
+
+    def _cancel_probe(self, node: int) -> None:
+        if (probe := self._probes.pop(node, None)) is not None:
+            probe.cancel()
+
+    async def _open_link(self, other: NodeConfig, attempt: int) -> PeerLink:
+        """Resolve the host of ``other`` again, and connect to one of its addresses. Raises OSError."""
+        loop, tls = asyncio.get_running_loop(), None if self._tls is None else self._tls.client
+
+        async def connect(address: str) -> PeerLink:
+            _, link = await loop.create_connection(
+                lambda: PeerLink(self, other.id), address, other.peer, ssl=tls
+            )
+            return link
+
+        # Another member may accept the connection at one of the addresses, so each attempt starts with the next.
+        addresses = deque(sorted(await resolver.resolve(self._address_of(other))))
+        addresses.rotate(-attempt)
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            return await resolver.connect_first(addresses, connect, PeerLink.close)
+
+    async def _dial(self, other: NodeConfig) -> None:
+        attempts = count()
+        link: PeerLink | None = None
+        has_warned = False
+        while not self._closing:
+            if link is None or link.closed or link.is_outdated:
+                try:
+                    link = await self._open_link(other, next(attempts))
+                except (OSError, TimeoutError) as error:
+                    if not has_warned and other.host != self._me.host:
+                        _log.warning(
+                            "cannot reach %s at %s, port %s (%s); check that it is running and that the "
+                            "port is open",
+                            *(other.name, other.host, other.peer, str(error) or "no answer"),
+                        )
+                    link = None
+                has_warned = link is None
+            await asyncio.sleep(REDIAL_INTERVAL_S)
+
+    def on_authenticated(self, link: PeerLink, boot: int) -> None:
+        """Adopt a link whose peer has authenticated, replacing any previous link to that peer."""
+        previous = self.links.pop(link.node, None)
+        if previous is not None:
+            previous.close()
+            if previous.boot == boot:
+                self.links[link.node] = link  # Tells ``on_down`` that only the route changes.
+            self._link_down(previous)
+        self._cancel_probe(link.node)
+        self.stopped.discard(link.node)
+        self.links[link.node] = link
+        self.last_close_reason = ""
+        if link.via:
+            _log.warning(
+                "The direct link to node %s is broken; node %s relays its traffic", link.node, link.via
+            )
+        else:
+            _log.info("connected to node %s", link.node)
+        self._send_heartbeat(link)
+        self.handler.on_peer_up(link.node, boot)
+
+    def on_link_closed(self, link: PeerLink) -> None:
+        self._dirty.discard(link)
+        if self.links.get(link.node) is link:
+            del self.links[link.node]
+            if not self._closing:
+                _log.warning("lost the link to node %s", link.node)
+                other = self._peer_configs.get(link.node)
+                if (
+                    link.silent_ticks <= LINK_TIMEOUT_TICKS
+                    and other is not None
+                    and other.host == self._me.host
+                ):
+                    self._probes[link.node] = asyncio.get_running_loop().create_task(self._probe(other))
+            self._link_down(link)
+
+    def _link_down(self, link: PeerLink) -> None:
+        self.relay.link_down(link.node)
+        self.handler.on_peer_down(link.node)
+
+    def send(self, node: int, channel: int, parts: Sequence[bytes], lane: Hashable = None) -> bool:
+        """Queue a message for ``node``. Return False and drop the message if the node is unreachable.
+
+        ``lane`` is an ordering key: messages with the same lane and channel arrive in order, and others may
+        overtake them. A message without a lane overtakes all queued ones, so it must be short.
+        """
+        link = self.links.get(node)
+        if link is None or link.closed:
+            return False
+        link.outbox.put(channel, parts, lane)
+        self._dirty.add(link)
+        return True
+
+    def is_backlogged(self, node: int, channel: int) -> bool:
+        """Return whether producers must pause because too much of ``channel`` is queued for ``node``."""
+        link = self.links.get(node)
+        return link is not None and link.outbox.waiting[channel] > self._max_backlog_bytes
+
+    def drop(self, node: int, channel: int, lane: Hashable) -> None:
+        """Discard the unsent messages for ``node`` that have this channel and ordering key (``lane``)."""
+        link = self.links.get(node)
+        if link is not None:
+            link.outbox.drop(channel, lane)
+
+    def tick(self) -> None:
+        """Send heartbeats, and close the links that have timed out."""
+        self._ticks += 1
+        for link in list(self.links.values()):
+            link.silent_ticks += 1
+            link.age_ticks += 1
+            if link.silent_ticks > LINK_TIMEOUT_TICKS:
+                link.fail("heartbeat timeout")
+                link.transport.abort()
+            # The peer was accepted before this node learned of the new format.
+            elif link.newest_format < self._format():
+                link.fail(OUTDATED_PEER_ERROR)
+            elif not self._ticks % HEARTBEAT_TICKS:
+                self._send_heartbeat(link)
+                link.outbox.shrink_window()
+
+    def _send_heartbeat(self, link: PeerLink) -> None:
+        link.outbox.put(ALIVE, (_POSITION_FRAME.pack(*self._synced()),))
+        self._dirty.add(link)
+
+    def flush(self) -> None:
+        """Write the queued messages of all peer links to their sockets."""
+        if self._dirty:
+            dirty, self._dirty = self._dirty, set()
+            for link in dirty:
+                link.flush()
+
+    async def close(self) -> None:
+        """Flush and close all links."""
+        self._closing = True
+        self.flush()
+        tasks = [*self._dialers.values(), *self._probes.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._server is not None:
+            self._server.close()
+        for link in list(self.links.values()):
+            link.close()

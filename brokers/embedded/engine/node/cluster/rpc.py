@@ -1,0 +1,336 @@
+"""Dispatches control API calls on this node and forwards them to peers.
+
+The method ``do_NAME`` of an ``Api`` subclass handles the command NAME, which ``control.api`` declares.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from brokers.embedded.engine.control import api, protocol
+from brokers.embedded.engine.control.protocol import (
+    ControlError,
+    Params,
+    bad_params,
+    not_found,
+    outcome_unknown,
+    timed_out,
+    validate,
+)
+from brokers.embedded.engine.control.text_codes import TextCode, coded_text
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata.commands import Command, performed_by
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.raft.records import UnreadableRecord
+from brokers.embedded.engine.node.cluster.internal_vhost import check_call
+from brokers.embedded.engine.node.cluster.peers import JSON, Peers
+from brokers.embedded.engine.node.listeners.requests import OutcomeUnknownError, Request
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.lease import TopologyLease
+    from brokers.embedded.engine.node.cluster.directory import Directory
+    from brokers.embedded.engine.node.listeners.broker import NodeBroker
+    from brokers.embedded.engine.node.local_node import LocalNode
+    from brokers.embedded.engine.node.scheduler import Scheduler
+
+QUEUE, DELAYED = "queue", "delayed"
+"""The values of ``api.StoreKind``."""
+CALL_TIMEOUT_S: Final = 20.0
+"""Timeout of a call to a peer, equal to the longest client timeout. A hung peer loses its link much earlier."""
+BROADCAST_TIMEOUT_S: Final = 4.0
+"""Timeout of a call to all nodes.
+
+It is short, so that the client is still waiting when a partial result is ready.
+"""
+MAX_CALL_AGE_S: Final = 5.0
+"""A call that can change state is rejected if it may have been in transit for longer."""
+
+Method = Callable[[Params], Awaitable[object]]
+"""Takes the parameters of a call, and returns its result, both as plain JSON."""
+Handler = Callable[..., Awaitable[Any]]
+
+calling_user: ContextVar[str] = ContextVar("calling_user", default="")
+"""The broker user for whom the current task executes a control API call, or empty if the caller names none."""
+
+_log = logging.getLogger(__name__)
+
+
+class Calls:
+    """The registry of control API ``methods``, and the RPC client and server for calls between nodes."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        local: LocalNode,
+        directory: Directory,
+        peers: Peers,
+        lease: TopologyLease,
+        fence: Callable[[str, Params, Method], Awaitable[object]],
+    ) -> None:
+        self._fence = fence
+        self._metadata = metadata
+        self._local = local
+        self._directory = directory
+        self._peers = peers
+        self._lease = lease
+        self.methods: dict[str, Method] = {}
+        self._pending: dict[int, tuple[int, asyncio.Future[object]]] = {}
+        """The peer and the result future of each unanswered call, by call ID."""
+        self._last_call_id = self._local.boot << 32
+        """Starts from the boot ID, so that a late reply to a previous process never matches a new call."""
+        self._handler_tasks: set[asyncio.Task[None]] = set()
+
+    async def call(self, method: str, params: Params) -> object:
+        """Execute a control API method on this node. See ``control.server.ControlApi``."""
+        handler = self.methods.get(method)
+        if handler is None:
+            available = ", ".join(sorted(self.methods))
+            raise ControlError(
+                protocol.UNKNOWN_METHOD, f"unknown method {method!r}; available methods: {available}"
+            )
+        check_call(self._metadata.state, method, params)
+        actor = params.get("actor")
+        user = actor.get("user") if isinstance(actor, dict) else None
+        calling_user.set(user if isinstance(user, str) else "")
+        try:
+            if protocol.CONSOLE_TOKEN in params:
+                return await self._fence(method, params, handler)
+            return await handler(params)
+        except AmqpError as error:
+            raise to_control_error(error, protocol.BAD_PARAMS) from error
+        except UnreadableRecord as error:
+            raise protocol.conflict(str(error)) from error
+
+    async def call_node(
+        self, node: int, command: api.Command[api.Result], timeout_s: float = CALL_TIMEOUT_S
+    ) -> api.Result:
+        """Run ``command`` on ``node``, which may be this node. Raises the errors of ``forward``."""
+        return command.parse_result(await self.forward(node, command.method, command.to_params(), timeout_s))
+
+    async def forward(
+        self, node: int, method: str, params: Params, timeout_s: float = CALL_TIMEOUT_S
+    ) -> object:
+        """Call ``method`` on ``node``, and return the result as plain JSON.
+
+        Raises:
+            ControlError: The node's own error, ``timeout`` if the call had no effect, or ``outcome-unknown``.
+        """
+        if node == self._local.me.id:
+            return await self.call(method, params)
+        self._last_call_id += 1
+        call_id = self._last_call_id
+        answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self._pending[call_id] = node, answer
+        name = self._directory.node_name(node)
+        message = {
+            "call": call_id,
+            "method": method,
+            "params": params,
+            "clock": self._lease.peer_clock(node),
+        }
+        make_error = timed_out if api.is_retryable(method) else outcome_unknown
+        try:
+            if not self._send(node, message):
+                raise timed_out(f"{name} is unreachable")
+            async with asyncio.timeout(timeout_s):
+                return await answer
+        except TimeoutError:
+            raise make_error(f"{name} did not answer {method!r} in time") from None
+        except ConnectionResetError:
+            raise make_error(f"the connection to {name} was lost before it answered") from None
+        finally:
+            del self._pending[call_id]
+
+    async def call_all(self, command: api.Command[api.Result]) -> tuple[dict[int, api.Result], list[str]]:
+        """Call all reachable nodes. Return the results by node ID and the names of the peers that failed."""
+        nodes = [self._local.me.id, *sorted(self._peers.links)]
+        answers = await asyncio.gather(
+            *(self.call_node(node, command, BROADCAST_TIMEOUT_S) for node in nodes),
+            return_exceptions=True,
+        )
+        results: dict[int, api.Result] = {}
+        unresponsive = []
+        for node, answer in zip(nodes, answers, strict=True):
+            if isinstance(answer, ControlError) and node != self._local.me.id:
+                unresponsive.append(self._directory.node_name(node))
+            elif isinstance(answer, BaseException):
+                raise answer
+            else:
+                results[node] = answer
+        return results, unresponsive
+
+    def receive(self, node: int, message: dict[str, Any]) -> bool:
+        """Handle a call or a reply from a peer. Return False if the message is neither."""
+        if "call" in message:
+            task = asyncio.get_running_loop().create_task(self._handle_call(node, message))
+            self._handler_tasks.add(task)
+            task.add_done_callback(self._handler_tasks.discard)
+            return True
+        if "reply" not in message:
+            return False
+        _, future = self._pending.get(message["reply"], (0, None))
+        if future is not None and not future.done():
+            if "error" in message:
+                future.set_exception(ControlError.from_wire(message["error"]))
+            else:
+                future.set_result(message["result"])
+        return True
+
+    def peer_down(self, node: int) -> None:
+        """Fail the pending calls to a disconnected peer."""
+        for peer, answer in self._pending.values():
+            if peer == node and not answer.done():
+                answer.set_exception(ConnectionResetError())
+
+    async def _handle_call(self, node: int, message: dict[str, Any]) -> None:
+        reply: dict[str, Any] = {"reply": message["call"]}
+        try:
+            self._check_age(message)
+            reply["result"] = await self.call(message["method"], message["params"])
+        except ControlError as error:
+            reply["error"] = error.as_dict()
+        except Exception as error:
+            _log.exception(
+                "remote call %r from node %d failed with an unexpected exception", message["method"], node
+            )
+            reply["error"] = ControlError.from_exception(message["method"], error).as_dict()
+        self._send(node, reply)
+
+    def _check_age(self, message: dict[str, Any]) -> None:
+        """Raise ControlError ``timeout`` for a delayed call: its caller may have reported a failure by now."""
+        echoed_clock = message.get("clock")
+        if echoed_clock is None or api.is_retryable(message["method"]):
+            return
+        if (age := self._lease.age_of(echoed_clock)) > MAX_CALL_AGE_S:
+            raise timed_out(
+                f"the call {message['method']!r} reached {self._local.me.name} after {age:.1f} s, too "
+                "late to be run safely; try again"
+            )
+
+    def _send(self, node: int, message: dict[str, Any]) -> bool:
+        # One lane per call, so that a large reply does not delay other calls.
+        lane = message.get("call", message.get("reply"))
+        sent = self._peers.send(node, JSON, [json.dumps(message).encode()], ("call", lane))
+        self._peers.flush()
+        return sent
+
+
+def to_control_error(error: AmqpError, default_code: str = protocol.CONFLICT) -> ControlError:
+    """Convert an AMQP error to the corresponding control API error."""
+    if isinstance(error, OutcomeUnknownError):
+        return outcome_unknown(error.text)
+    codes = {404: protocol.NOT_FOUND, 530: protocol.NOT_FOUND, 541: protocol.NO_QUORUM}
+    return ControlError(codes.get(error.code, default_code), error.text)
+
+
+class Api:
+    """Base class for a group of control API methods."""
+
+    def __init__(self, metadata: Metadata) -> None:
+        self._metadata = metadata
+
+    @property
+    def methods(self) -> dict[str, Method]:
+        """The ``do_*`` handlers, by method name."""
+        names = [name.removeprefix("do_") for name in dir(self) if name.startswith("do_")]
+        return {name: partial(self._run, api.COMMANDS[name], getattr(self, f"do_{name}")) for name in names}
+
+    async def _run(self, command_type: type[api.Command[Any]], handler: Handler, params: Params) -> object:
+        return await self._dispatch(command_type.from_params(params), params, handler)
+
+    async def _dispatch(self, command: api.Command[Any], params: Params, handler: Handler) -> object:
+        """Handle the validated ``command``, and return its result as plain JSON."""
+        return command.encode_result(await handler(command))
+
+    @property
+    def _state(self) -> MetadataState:
+        return self._metadata.state
+
+    def _vhost(self, name: str) -> VHost:
+        """Return a virtual host. Raise ControlError ``not-found`` if it is unknown."""
+        vhost = self._state.vhosts.get(name)
+        if vhost is None:
+            raise not_found(coded_text(TextCode.VHOST_NOT_FOUND, name=repr(name)))
+        return vhost
+
+
+class Committer:
+    """Commits metadata commands for control API methods and waits for the result."""
+
+    def __init__(self, scheduler: Scheduler, broker: NodeBroker) -> None:
+        self._scheduler = scheduler
+        self._broker = broker
+
+    async def commit(self, command: Command) -> dict[str, Any]:
+        """Commit ``command`` and return its result value. Raise ControlError if it is rejected."""
+        command = performed_by(command, calling_user.get())
+        result: Result = await self.await_result(lambda done: self._broker.submit(command, done))
+        if result.error is not None:
+            raise to_control_error(result.error)
+        return result.value if isinstance(result.value, dict) else {}
+
+    async def await_result(self, begin: Callable[[Callable[[Any], None]], Request]) -> Any:
+        """Start a broker request with ``begin(done)``, and return the value passed to ``done``.
+
+        Raise ControlError if that value is an AMQP error.
+        """
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        request = begin(lambda value: None if answer.done() else answer.set_result(value))
+        self._scheduler.wake()
+        try:
+            value = await answer
+        except asyncio.CancelledError:
+            request.cancel()  # The caller has disconnected.
+            raise
+        if isinstance(value, AmqpError):
+            raise to_control_error(value)
+        return value
+
+
+def report_time(report: api.Table) -> int:
+    """Return the time that identifies an audit report. Raises ControlError ``bad-params``."""
+    return validate(report.get("at"), api.Natural, "at")
+
+
+def check_exists(vhost: VHost, queue: str | None = None, exchange: str | None = None) -> None:
+    """Raise ControlError ``not-found`` if the virtual host lacks the given queue or exchange.
+
+    The default exchange is not a declared exchange. Pass ``exchange or None`` to accept it.
+    """
+    for code, name, existing in (
+        (TextCode.QUEUE_NOT_FOUND, queue, vhost.queues),
+        (TextCode.EXCHANGE_NOT_FOUND, exchange, vhost.exchanges),
+    ):
+        if name is not None and name not in existing:
+            raise not_found(coded_text(code, name=repr(name), vhost=repr(vhost.name)))
+
+
+# -- queues -------------------------------------------------------------------------------------------
+
+
+def queue_of(state: MetadataState, command: api.QueueCommand[Any]) -> QueueInfo:
+    return find_queue(state, command.vhost, command.name, command.kind)
+
+
+def find_queue(state: MetadataState, vhost: str, name: str, kind: str = QUEUE) -> QueueInfo:
+    """Return a queue or the internal queue of a delayed exchange, or raise ControlError ``not-found``."""
+    if kind not in (QUEUE, DELAYED):
+        raise bad_params(f"'kind' must be {QUEUE!r} or {DELAYED!r}, not {kind!r:.80}")
+    virtual_host = state.vhosts.get(vhost)
+    table = (
+        None if virtual_host is None else virtual_host.queues if kind == QUEUE else virtual_host.delay_queues
+    )
+    info = None if table is None else table.get(name)
+    if info is None:
+        code = TextCode.QUEUE_NOT_FOUND if kind == QUEUE else TextCode.DELAYED_EXCHANGE_NOT_FOUND
+        raise not_found(coded_text(code, name=repr(name), vhost=repr(vhost)))
+    return info

@@ -1,0 +1,239 @@
+"""Schedules snapshots and log compaction, so that the log stays short and restarts are fast.
+
+All queues share one log, and a segment is deleted when no queue needs it. A queue with new entries is
+therefore snapshotted when the next segment starts, or after 30 seconds, longest-waiting first. Pending
+snapshots thus pin at most two segments plus whatever is written during one round over all queues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+from brokers.embedded.engine.core.memory import MIN_LIMIT_BYTES
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.queue.positions import RUN_BYTES
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.cluster.replication import Replication
+from brokers.embedded.engine.node.queues.manager import Queues
+from brokers.embedded.engine.node.queues.replicas import DurableReplica
+from brokers.embedded.engine.storage.errors import DamagedRecord, LogClosed, LogFailed
+from brokers.embedded.engine.storage.log import Log
+
+METADATA_SNAPSHOT_ENTRIES = 1024
+"""The metadata is snapshotted after this many entries, or after one entry per two queues if that is more.
+
+A snapshot takes time in proportion to the number of queues. With a fixed interval, so would each declaration.
+"""
+SNAPSHOT_DELAY_S = 30.0
+"""Maximum time that entries wait for a snapshot if no new segment starts."""
+LOW_DISK_SNAPSHOT_DELAY_S = 1.0
+"""The delay during a disk alarm. A snapshot frees the space of settled messages."""
+MAX_LOG_FRACTION = 0.25
+"""Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
+MIN_FREE_FRACTION = 0.1
+"""Nothing is retained if the free space is below this fraction of the available space."""
+INDEX_MEMORY_FRACTION = 1 / 8
+"""Fraction of the memory limit for the position indexes of all queues. Beyond it, old history is released."""
+INDEX_COUNT_INTERVAL_S = 1.0
+RELOCATE_ABOVE_BYTES = 64 << 20
+"""If a few old messages pin more than this much of a queue's log, those messages are relocated."""
+TIME_SLICE_S = 0.002
+"""Approximate time limit of one check."""
+
+
+class Snapshots:
+    """Takes the snapshots of all groups on a node, and releases the log entries that they cover."""
+
+    def __init__(self, replication: Replication, queues: Queues, metadata: Metadata) -> None:
+        self._replication = replication
+        self._queues = queues
+        self._metadata = metadata
+        self._metadata_index = 0
+        self._metadata_snapshot: int | None = None
+        self._segment = 0
+        self._segment_started_at = 0.0
+        """The time at which the start of the newest log segment was noticed."""
+        self._unread_until = 0.0
+        self._is_disk_low = False
+        self._index_runs = 0
+        """The total length of the position indexes of all replicas."""
+        self._count_runs_at = 0.0
+
+    def retain_unread(self, until: float) -> None:
+        """Retain the log entries that the archiver has not read (see ``management.archive``) until ``until``.
+
+        They are not retained when the disk is low. The archiver must then start from a new base snapshot.
+        """
+        self._unread_until = until
+
+    def metadata_applied(self, index: int) -> None:
+        """Record that the metadata has been applied up to ``index``."""
+        self._metadata_index = index
+        if self._metadata_snapshot is None:
+            self._metadata_snapshot = index
+
+    def check(self, now: float, *, is_disk_low: bool = False) -> None:
+        """Take the snapshots that are due, for one time slice. Called on every tick."""
+        self._is_disk_low = is_disk_low
+        self._replication.release()
+        interval = max(METADATA_SNAPSHOT_ENTRIES, len(self._metadata.state.by_group) // 2)
+        if self._metadata_index - (self._metadata_snapshot or 0) >= interval:
+            self.take_now(METADATA_GROUP)
+        segment = self._replication.log.synced[0]
+        if segment != self._segment:
+            # Otherwise the node has just started, and the segment is not actually new.
+            if self._segment:
+                self._segment_started_at = now
+            self._segment = segment
+        pending, deadline = self._queues.unsnapshotted, time.monotonic() + TIME_SLICE_S
+        while pending:
+            group, since = next(iter(pending.items()))
+            if since >= self._segment_started_at and now - since < (
+                LOW_DISK_SNAPSHOT_DELAY_S if is_disk_low else SNAPSHOT_DELAY_S
+            ):
+                return
+            del pending[group]
+            replica = self._queues.replicas.get(group)
+            if isinstance(replica, DurableReplica) and group not in self._queues.fences.local:
+                if self._queues.current_settings(group) is None and self._retention_factor() > 0.0:
+                    pending[group] = (
+                        now  # A snapshot releases history, so it waits for the retention settings.
+                    )
+                elif replica.wants_snapshot(now):
+                    with self._queues.fences.guard(group):
+                        self._take_snapshot(replica, now)
+                if replica.holds:
+                    pending[group] = now
+            if time.monotonic() >= deadline:
+                return
+
+    def take_now(self, group: int) -> None:
+        """Take a snapshot of ``group`` even if it has no new entries, unless its state may be wrong."""
+        replica, fences = self._queues.replicas.get(group), self._queues.fences
+        if group == METADATA_GROUP:
+            self._metadata_snapshot = self._metadata_index
+            dump = self._metadata.snapshot()
+            self._replication.snapshot(METADATA_GROUP, self._metadata_index, dump, self._metadata_index + 1)
+        elif isinstance(replica, DurableReplica) and fences.can_apply(group):
+            with fences.guard(group):
+                self._take_snapshot(replica, time.monotonic())
+
+    def _take_snapshot(self, replica: DurableReplica, now: float) -> None:
+        state = replica.state
+        state.retain_from = self._retain_from(replica)
+        if state.retain_from is not None:
+            state.retain_from = max(state.retain_from, self._first_position_within_memory(replica, now))
+        held = replica.held_from(now)
+        if held is not None and (state.retain_from is None or held < state.retain_from):
+            state.retain_from = held
+        # Must precede the dump, so that the snapshot omits the messages that this releases.
+        keep_from = state.keep_from()
+        if replica.read_up_to is not None and now < self._unread_until and self._retention_factor() > 0.0:
+            # An archiver that is new or was away may be behind entries that were released long ago.
+            first_index = self._replication.multi.status(replica.group).first
+            keep_from = min(keep_from, max(first_index, replica.read_up_to + 1))
+        self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
+        replica.snapshot_index = state.applied
+        if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):
+            self._queues.schedule_leader(replica)
+
+    def _retain_from(self, replica: DurableReplica) -> int | None:
+        """Return the position of the oldest acked message to retain for history, given the available disk space."""
+        settings = self._queues.current_settings(replica.group)
+        factor = self._retention_factor()
+        if settings is None:
+            return replica.state.kept if factor > 0.0 else None
+        size = int(settings.retention_bytes * factor)
+        return replica.state.marks.keep_from(size, int(settings.retention * factor), replica.clock())
+
+    def _first_position_within_memory(self, replica: DurableReplica, now: float) -> int:
+        """Return the oldest position whose index fits in memory. Small messages reach this limit before the disk's.
+
+        A queue may use an equal share, or more while other queues leave room. The retained messages of a stream
+        are its content, and are not released for this reason.
+        """
+        replicas, index = self._queues.replicas, replica.state.index
+        limit_bytes = max(self._queues.memory.limit_bytes, MIN_LIMIT_BYTES)
+        max_runs = int(limit_bytes * INDEX_MEMORY_FRACTION) // RUN_BYTES
+        share = max(1, max_runs // len(replicas))
+        settings = self._queues.current_settings(replica.group)
+        if len(index) <= share or settings is None or settings.stream:
+            return 0
+        if now >= self._count_runs_at:
+            self._count_runs_at = now + INDEX_COUNT_INTERVAL_S
+            self._index_runs = sum(len(other.state.index) for other in replicas.values())
+        excess = min(self._index_runs - max_runs, len(index) - share)
+        if excess <= 0:
+            return 0
+        self._index_runs -= excess
+        return index.start_of_last(len(index) - excess)
+
+    def _retention_factor(self) -> float:
+        """Return the fraction of the configured retention that the disk allows, from 0 to 1.
+
+        Retention must neither fill the disk nor block publishers.
+        """
+        log = self._replication.log
+        used, free = log.stats().bytes, log.free_bytes()
+        if self._is_disk_low or free < MIN_FREE_FRACTION * (used + free):
+            return 0.0
+        return min(1.0, MAX_LOG_FRACTION * (used + free) / max(1, used))
+
+
+COMPACTION_INTERVAL_S = 10.0
+MAX_LIVE_FRACTION = 0.25
+"""A segment is rewritten when at most this fraction of it is still needed."""
+MERGE_SEGMENT_COUNT = 8
+"""This many consecutive short segments are merged into one."""
+
+_log = logging.getLogger(__name__)
+
+
+class Compaction:
+    """Periodically rewrites sparse log segments, so that an old message does not pin a whole segment.
+
+    It runs in a thread, one segment at a time, and selects only segments with little data to copy.
+    """
+
+    def __init__(self, log: Log, loop: asyncio.AbstractEventLoop) -> None:
+        self._storage = log
+        self._loop = loop
+        self._next_run_at = loop.time() + COMPACTION_INTERVAL_S
+        self._future: asyncio.Future[None] | None = None
+
+    def check(self, now: float) -> None:
+        """Start a compaction if one is due and none is running."""
+        if now >= self._next_run_at and (self._future is None or self._future.done()):
+            self._next_run_at = now + COMPACTION_INTERVAL_S
+            self._future = self._loop.run_in_executor(None, self.run)
+
+    def run(self) -> None:
+        """Rewrite the mostly obsolete log segments and merge adjacent small ones.
+
+        Rewriting a segment whose live records are repaired also removes all other damage from it.
+        """
+        try:
+            for segment in () if self._storage.fault_count else self._storage.segments(only_suspect=True):
+                self._compact(segment.number)
+            for number in self._storage.compactor.find_sparse_segments(MAX_LIVE_FRACTION):
+                self._compact(number)
+            short = self._storage.compactor.find_small_segments(MERGE_SEGMENT_COUNT)
+            if short:
+                self._compact(*short)
+        except (LogClosed, LogFailed):  # The node notices this on its next append.
+            return
+        # An error such as a full disk affects all segments. The next run retries.
+        except OSError as error:
+            _log.warning("log compaction failed: %s", error)
+
+    def _compact(self, *numbers: int) -> None:
+        name = " to ".join(str(number) for number in sorted({numbers[0], numbers[-1]}))
+        try:
+            saved = self._storage.compactor.compact(*numbers)
+        except DamagedRecord as error:
+            _log.warning("cannot compact log segment %s: %s", name, error)
+            return
+        if saved:
+            _log.info("compacted log segment %s and freed %d KiB", name, saved >> 10)

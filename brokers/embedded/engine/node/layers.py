@@ -1,0 +1,47 @@
+"""The two layers of a node that most other components are built on. Each stores only the parts that it uses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.lease import TopologyLease
+    from brokers.embedded.engine.core.metadata.state_machine import Metadata
+    from brokers.embedded.engine.node.alarms import Alarms
+    from brokers.embedded.engine.node.clocks import SteadyClock
+    from brokers.embedded.engine.node.cluster.directory import Directory
+    from brokers.embedded.engine.node.cluster.peers import Peers
+    from brokers.embedded.engine.node.cluster.replication import Replication
+    from brokers.embedded.engine.node.cluster.rpc import Calls
+    from brokers.embedded.engine.node.listeners.amqp import ClientSockets, ListenerConfig
+    from brokers.embedded.engine.node.listeners.broker import NodeBroker
+    from brokers.embedded.engine.node.local_node import LocalNode
+    from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.scheduler import Scheduler
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterLayer:
+    """The node as a member of the cluster: its identity, time, log, metadata and peers."""
+
+    local: LocalNode
+    scheduler: Scheduler
+    clock: SteadyClock
+    metadata: Metadata
+    replication: Replication
+    peers: Peers
+    directory: Directory
+    lease: TopologyLease
+    calls: Calls
+
+
+@dataclass(frozen=True, slots=True)
+class MessagingLayer:
+    """The components that a message passes through, between a client's socket and a queue."""
+
+    listener_config: ListenerConfig
+    sockets: ClientSockets
+    broker: NodeBroker
+    alarms: Alarms
+    queues: Queues

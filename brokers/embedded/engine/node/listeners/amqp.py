@@ -1,0 +1,550 @@
+"""The AMQP listener. Each client has one ``AmqpSocket``, which drives one ``Connection``."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import logging
+import resource
+import secrets
+import select
+import socket
+import sys
+import termios
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, cast
+
+from brokers.embedded.engine.control.gate import Admission, ConnectionLimiter
+from brokers.embedded.engine.core.amqp.connection import Connection
+from brokers.embedded.engine.core.amqp.constants import ConnectionSettings
+from brokers.embedded.engine.node.listeners import addresses as listener_addresses
+from brokers.embedded.engine.node.listeners import oauth_settings
+from brokers.embedded.engine.node.listeners.proxied import ProxiedProtocol
+from brokers.embedded.engine.node.listeners.tls import TlsCertificates, from_environment
+from brokers.embedded.engine.node.scheduler import Phase, RecurringCheck
+from brokers.embedded.engine.safe_log import unauthenticated_log
+from brokers.environment import env
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+    from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+    from brokers.embedded.engine.core.client import ClientConsumer
+    from brokers.embedded.engine.node.clocks import SteadyClock
+    from brokers.embedded.engine.node.listeners.broker import NodeBroker
+    from brokers.embedded.engine.node.local_node import LocalNode
+    from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.scheduler import Scheduler
+
+WRITE_HIGH_WATER_BYTES = 1 << 20
+"""Above this many unsent bytes, the socket's consumers get no more credit.
+
+It also limits each write, because the transport copies the data.
+"""
+STOP_READING_ABOVE_BYTES = 64 << 20
+"""Above this many unsent bytes, the node also stops reading from the socket."""
+LINGER_TIMEOUT_S = 3.0
+"""Time for a client to read the final frames and close its side. RabbitMQ allows 30 s."""
+
+MAX_CONNECTIONS = 20_000
+MAX_HANDSHAKES_PER_ADDRESS = 4096
+"""High enough for the clients behind one NAT or proxy to reconnect all at once."""
+MAX_UNAUTHENTICATED_BYTES = 64 << 10
+HEARTBEAT_CHECK_INTERVAL_S = 0.5
+"""Half of the shortest heartbeat timeout that a client can negotiate."""
+MAX_CHECKS_PER_TICK = 500
+"""Maximum number of connections with a short heartbeat, and of other connections, that one tick checks."""
+SHORT_HEARTBEAT_S = 10
+"""Connections with a shorter heartbeat do not wait for the checks of the others, which can lag by seconds."""
+
+_log = logging.getLogger(__name__)
+
+
+class AmqpSocket(asyncio.Protocol):
+    """The asyncio protocol for one client connection."""
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        clock: SteadyClock,
+        queues: Queues,
+        broker: NodeBroker,
+        sockets: ClientSockets,
+        config: ListenerConfig,
+        admission: Admission,
+        *,
+        is_tunneled: bool = False,
+    ) -> None:
+        self._is_tunneled = is_tunneled
+        self._awake = scheduler.awake
+        self._wake_node = scheduler.wake
+        self._is_established = False
+        self._queues = queues
+        self._broker = broker
+        self._sockets = sockets
+        self._config = config
+        self._admission = admission
+        self._transport: asyncio.Transport | None = None
+        self._is_reading_paused = False
+        self.connection: Connection
+        self._is_writing_paused = False
+        """True while the transport's write buffer is full."""
+        self._backlog: deque[bytes | memoryview] = deque()
+        """Output that has not been passed to the transport yet."""
+        self._backlog_bytes = 0
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._has_sent_eof = False
+        self._is_release_scheduled = False
+        self.id = ""
+        self.connected_at = clock.now() / 1000
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport = cast(asyncio.Transport, transport)
+        transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES)
+        peer = transport.get_extra_info("peername") or ("0.0.0.0", 0)  # noqa: S104  The client has left.
+        local_address = transport.get_extra_info("sockname") or ("?", 0)
+        is_loopback = _is_loopback(peer[0])
+        if (header := self._admission.proxy_header) is not None:
+            peer, local_address = header.client or peer, header.server or local_address
+            # Any remote host can send a header, so a header can only take the loopback privileges away.
+            is_loopback = is_loopback and _is_loopback(peer[0])
+        self.connection = connection = Connection(
+            self._broker,
+            self._config.connection,
+            peer=f"{peer[0]}:{peer[1]} -> {local_address[0]}:{local_address[1]}",
+            loopback=is_loopback,
+            tls=transport.get_extra_info("ssl_object") is not None,
+            now=self._awake(),
+        )
+        connection.is_tunneled = self._is_tunneled
+        if connection.tls and not self._is_tunneled and self._config.tls is not None:
+            connection.certificate_user = self._config.tls.settings.user_of(
+                transport.get_extra_info("peercert")
+            )
+        connection.source = self._admission.source
+        connection.wake = self._wake
+        connection.report_error = self._report
+        self._sockets.add(self)
+        self.id = self._broker.opened(connection)
+
+    @property
+    def tls_session(self) -> tuple[str, str] | None:
+        """The negotiated protocol version and cipher suite, or None without TLS."""
+        session = None if self._transport is None else self._transport.get_extra_info("ssl_object")
+        return None if session is None else (session.version(), session.cipher()[0])
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        self.connection.suspend_deliveries()
+        self._release_when_drained()
+
+    def _release_when_drained(self) -> None:
+        # With TLS, the EOF can arrive in the same read as the last publishes, so pausing does not hold it back.
+        # If an alarm blocks those publishes, ``tick`` ends the wait.
+        if self._is_release_scheduled or self.connection.has_waiting_input:
+            return
+        self._is_release_scheduled = True
+        self._admission.release()
+        # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
+        self._broker.slice.run(self._release)
+
+    def _release(self) -> None:
+        self.connection.call_isolated(self.connection.on_socket_closed)
+        self._sockets.remove(self)
+        # Break the reference cycles, so that short-lived connections are freed without the garbage collector.
+        self.connection.wake = _noop
+        self.connection.report_error = _report
+        log = _log if self.connection.user else unauthenticated_log
+        log.info("connection %s from %s closed: %s", self.id, self.connection.peer, self.connection.reason)
+
+    def data_received(self, data: bytes) -> None:
+        connection = self.connection
+        connection.counts.received += len(data)
+        try:
+            connection.receive(data, self._awake())
+            if not connection.user and connection.counts.received > MAX_UNAUTHENTICATED_BYTES:
+                connection.end(f"more than {MAX_UNAUTHENTICATED_BYTES} bytes before authentication")
+        except Exception as error:
+            connection.on_internal_error(error)
+        # Most reads are publishes or acks, which change nothing that ``flush`` handles.
+        if connection.out or connection.is_paused or not self._is_established or not connection.is_running:
+            self._sockets.mark_dirty(self)
+        else:
+            self._wake_node()  # Only a loop iteration starts the next time slice.
+
+    def tick(self) -> None:
+        """Check heartbeats and timeouts."""
+        if self.connection.alarm and self._has_peer_closed():
+            # A blocked socket is not read, so its EOF would go unnoticed. Other clients may need its unacked
+            # messages to clear the alarm.
+            self.connection.on_socket_closed()
+        unsent_bytes = self.unsent_bytes
+        undelivered_bytes = unsent_bytes and unsent_bytes + self._kernel_unacked_bytes()
+        self.connection.call_isolated(
+            self.connection.tick,
+            self._awake(),
+            is_reading=not self._is_reading_paused,
+            buffered_bytes=undelivered_bytes,
+        )
+
+    def _report(self, error: Exception) -> None:
+        log = _log if self.connection.user else unauthenticated_log
+        log.error(
+            "connection %s from %s closed after an internal error",
+            self.id,
+            self.connection.peer,
+            exc_info=error,
+        )
+
+    def _wake(self) -> None:
+        self._sockets.mark_dirty(self)
+
+    def _resume_consumers(self) -> None:
+        """Resume deliveries to the connection's consumers after the write buffer has drained."""
+        consumers = (
+            consumer
+            for channel in self.connection.channels.values()
+            for consumer in channel.consumers.values()
+        )
+        for group in {getattr(consumer.queue, "group", -1) for consumer in consumers}:
+            link = self._queues.links.get(group)
+            if link is not None:
+                self._queues.schedule_flush(link)
+
+    def pause_writing(self) -> None:
+        self._is_writing_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_writing_paused = False
+        if not self._backlog:
+            self._resume_consumers()
+        self._wake()
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether deliveries to this socket's consumers must wait."""
+        return self._is_writing_paused or bool(self._backlog)
+
+    def flush(self) -> None:
+        """Write the connection's output, and pause or resume reading as it requires."""
+        connection, transport = self.connection, self._transport
+        if transport is None:
+            self._release_when_drained()
+            return
+        # The limits of users and virtual hosts count a connection only from open-ok until it begins to close.
+        # At all other times it counts against the port's limit on unauthenticated connections.
+        if connection.is_released:
+            self._admission.closing()
+        elif connection.vhost and not self._is_established:
+            self._is_established = True
+            self._admission.authenticated()
+        output = connection.take_output()
+        if output:
+            size = sum(map(len, output))
+            connection.counts.sent += size
+            if size <= WRITE_HIGH_WATER_BYTES and not self._backlog:
+                transport.write(b"".join(output))
+            else:
+                self._backlog += output
+                self._backlog_bytes += size
+        if self._backlog and not self._is_writing_paused:
+            self._write_backlog(transport)
+        if connection.is_closed:
+            self._half_close(transport)
+            return
+        if self._is_reading_paused or self._is_writing_paused or self._backlog or connection.is_paused:
+            self._set_reading(self._should_read())
+
+    def _write_backlog(self, transport: asyncio.Transport) -> None:
+        backlog, remaining = self._backlog, WRITE_HIGH_WATER_BYTES
+        parts: list[bytes | memoryview] = []
+        while backlog and remaining:
+            part = backlog.popleft()
+            if len(part) > remaining:
+                backlog.appendleft(memoryview(part)[remaining:])
+                part = memoryview(part)[:remaining]
+            parts.append(part)
+            remaining -= len(part)
+        self._backlog_bytes -= WRITE_HIGH_WATER_BYTES - remaining
+        transport.write(b"".join(parts))
+        if not self._is_writing_paused:
+            if not backlog:
+                self._resume_consumers()
+            self._wake()
+
+    def _half_close(self, transport: asyncio.Transport) -> None:
+        """Close the write side, and discard input until the client closes its side.
+
+        Closing a socket with unread data resets the connection, and the client might never receive the
+        ``close-ok`` or the reason for the close.
+        """
+        if self._has_sent_eof or transport.is_closing():
+            return
+        self._has_sent_eof = not self._backlog
+        if self._has_sent_eof and not transport.can_write_eof():
+            transport.close()
+            return
+        self._set_reading(True)
+        if self._has_sent_eof:
+            transport.write_eof()
+        if self._linger_timer is None:
+            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_TIMEOUT_S, transport.abort)
+
+    def _should_read(self) -> bool:
+        """Return whether to keep reading. A client that does not read its output is eventually paused."""
+        is_backlogged = self.is_congested and self.unsent_bytes > STOP_READING_ABOVE_BYTES
+        return not (self.connection.is_paused or is_backlogged)
+
+    def _has_peer_closed(self) -> bool:
+        descriptor = self._descriptor
+        if descriptor is None:
+            return True
+        poll = select.poll()
+        poll.register(descriptor, select.POLLRDHUP)
+        return bool(poll.poll(0))
+
+    def _kernel_unacked_bytes(self) -> int:
+        """Return the bytes in the kernel's send queue that the client's TCP stack has not acknowledged.
+
+        This number falls long before the socket becomes writable again. Nothing else distinguishes a slow
+        client from a stuck one.
+        """
+        descriptor = self._descriptor
+        if descriptor is None:
+            return 0
+        return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+
+    @property
+    def _descriptor(self) -> int | None:
+        """The file descriptor, or None if the socket is closed. A TLS transport is notified of that later."""
+        raw_socket = None if self._transport is None else self._transport.get_extra_info("socket")
+        return None if raw_socket is None or raw_socket.fileno() < 0 else raw_socket.fileno()
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes buffered for the client."""
+        return (
+            self._transport.get_write_buffer_size() + self._backlog_bytes
+            if self._transport is not None
+            else 0
+        )
+
+    def _set_reading(self, should_read: bool) -> None:
+        if (
+            should_read is self._is_reading_paused
+            and self._transport is not None
+            and not self._transport.is_closing()
+        ):
+            self._is_reading_paused = not should_read
+            if should_read:
+                self._transport.resume_reading()
+            else:
+                self._transport.pause_reading()
+
+
+class ClientSockets:
+    """The open client sockets, and the subset to flush at the end of the current event loop iteration."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.by_connection: dict[Connection, AmqpSocket] = {}
+        self.dirty: set[AmqpSocket] = set()
+        self._wake = scheduler.wake
+        self._short_heartbeats, self._long_heartbeats = (
+            RecurringCheck(
+                scheduler, Phase.CLIENTS, self._check, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
+            )
+            for _ in range(2)
+        )
+        self.checks = [self._short_heartbeats]
+        """The checks to which each new socket is added."""
+        scheduler.add_work_source(lambda: self.dirty)
+
+    def add(self, client: AmqpSocket) -> None:
+        self.by_connection[client.connection] = client
+        for check in self.checks:
+            check.add(client)
+
+    def remove(self, client: AmqpSocket) -> None:
+        del self.by_connection[client.connection]
+        self.dirty.discard(client)
+        for check in (*self.checks, self._long_heartbeats):
+            check.discard(client)
+        self._wake()
+
+    def mark_dirty(self, client: AmqpSocket) -> None:
+        """Schedule a flush for a socket whose connection has output or has received data."""
+        self.dirty.add(client)
+        self._wake()
+
+    def flush(self) -> None:
+        sockets, self.dirty = self.dirty, set()
+        for client in sockets:
+            client.flush()
+
+    def _check(self, client: AmqpSocket) -> int:
+        """Check a connection's heartbeat and timeouts."""
+        connection = client.connection
+        # The heartbeat is negotiated before the virtual host is opened, and never changes afterward.
+        if connection.vhost and not 0 < connection.heartbeat < SHORT_HEARTBEAT_S:
+            self._short_heartbeats.discard(client)
+            self._long_heartbeats.add(client)
+        self.dirty.add(client)
+        client.tick()
+        return 1
+
+    def is_congested(self, consumer: ClientConsumer) -> bool:
+        """Return whether the write buffer of the consumer's socket is full."""
+        client = self._socket_of(consumer)
+        return client is not None and client.is_congested
+
+    def cancel_consumers(self, consumers: Iterable[ClientConsumer]) -> None:
+        """Send ``basic.cancel`` to each of ``consumers``."""
+        for consumer in consumers:
+            consumer.on_queue_closed()
+            client = self._socket_of(consumer)
+            if client is not None:
+                self.mark_dirty(client)
+
+    def _socket_of(self, consumer: ClientConsumer) -> AmqpSocket | None:
+        connection = consumer.channel.connection
+        return self.by_connection.get(connection) if isinstance(connection, Connection) else None
+
+    def close_all(self, reason: str) -> None:
+        for client in list(self.by_connection.values()):
+            client.connection.close(reason)
+            self.mark_dirty(client)
+
+
+@dataclass(frozen=True, slots=True)
+class ListenerConfig:
+    """The settings of the AMQP and AMQPS ports."""
+
+    addresses: listener_addresses.ListenAddresses
+    connection: ConnectionSettings
+    max_connections: int
+    tls: TlsCertificates | None
+    oauth: oauth_settings.OAuthSettings | None
+    uses_proxy_protocol: bool
+
+    @classmethod
+    def from_environment(cls, config: ClusterConfig, me: NodeConfig) -> ListenerConfig:
+        """Read the ``MQ_`` variables. Raise ``ConfigError`` if one is invalid."""
+        oauth = oauth_settings.from_environment()
+        addresses = listener_addresses.from_environment(config.host)
+        connection = replace(connection_settings(), requires_tls=addresses.requires_tls)
+        if oauth is not None:
+            frame_max = connection.handshake_frame_max + oauth_settings.MAX_TOKEN_BYTES
+            connection = replace(connection, handshake_frame_max=frame_max)
+        tls_settings = from_environment(config, me)
+        tls = None if tls_settings is None else TlsCertificates(tls_settings)
+        return cls(addresses, connection, max_connections(), tls, oauth, env.MQ_PROXY_PROTOCOL)
+
+
+class AmqpListener:
+    """Opens the AMQP and AMQPS ports. ``accept`` creates the protocol object for an admitted client."""
+
+    def __init__(
+        self, local: LocalNode, config: ListenerConfig, accept: Callable[[Admission], AmqpSocket]
+    ) -> None:
+        self.limiter = amqp_limiter(config.max_connections)
+        self.accept = accept
+        self._local = local
+        self._config = config
+        self._servers: list[asyncio.Server] = []
+
+    async def start(self) -> list[str]:
+        """Start listening, and return the addresses on which the plain AMQP port is open."""
+        me, addresses, tls = self._local.me, self._config.addresses, self._config.tls
+        hosts = listening_hosts(addresses.plain, me.amqp)
+        self._servers = [await self._listen(hosts, me.amqp, None)]
+        if tls is not None:
+            port = tls.settings.port
+            tls_hosts = listening_hosts(addresses.tls, port)
+            self._servers.append(await self._listen(tls_hosts, port, tls.context))
+            _log.info("%s serves AMQP over TLS on %s, port %s", me.name, " and ".join(tls_hosts), port)
+        return hosts
+
+    async def _listen(
+        self, hosts: list[str], port: int, tls: Callable[[], SSLContext] | None
+    ) -> asyncio.Server:
+        if self._config.uses_proxy_protocol:  # The proxy sends its header before the TLS handshake.
+            return await self.limiter.listen(
+                partial(ProxiedProtocol, self.limiter, self.accept, tls), hosts, port
+            )
+        return await self.limiter.listen(self.accept, hosts, port, tls)
+
+    def open_ports(self) -> list[tuple[str, int, bool]]:
+        """Return the address, the port and the use of TLS of each socket that is accepting clients."""
+        return [
+            (address[0], address[1], address[1] != self._local.me.amqp)
+            for server in self._servers
+            for address in (listening.getsockname() for listening in server.sockets or ())
+        ]
+
+    def close(self) -> None:
+        """Stop accepting clients. Established connections stay open."""
+        for server in self._servers:
+            server.close()
+
+
+def _is_loopback(host: str) -> bool:
+    return ip_address(host.partition("%")[0]).is_loopback
+
+
+def _report(error: Exception) -> None:
+    _log.error("internal error on a connection that is already closed", exc_info=error)
+
+
+def _noop() -> None:
+    """The wake callback of a connection whose socket is closed."""
+
+
+def listening_hosts(hosts: Sequence[str], port: int) -> list[str]:
+    """Return ``hosts`` plus the IPv6 loopback address, because "localhost" may resolve to either family.
+
+    The IPv6 address is omitted if the machine has no IPv6 or another process uses the port there.
+    """
+    if "::" in hosts or "::1" in hosts:
+        return [*hosts]
+    try:
+        with socket.socket(socket.AF_INET6) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(("::1", port))
+    except OSError as error:
+        _log.info("no listener on ::1, port %d: %s", port, error)
+        return [*hosts]
+    return [*hosts, "::1"]
+
+
+def max_connections() -> int:
+    """Return the connection limit, ``MQ_MAX_CONNECTIONS``.
+
+    The default is the file descriptor limit minus a reserve for the log and the peers, and at most
+    ``MAX_CONNECTIONS``.
+    """
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    default = MAX_CONNECTIONS if descriptors < 0 else max(1, min(MAX_CONNECTIONS, descriptors * 4 // 5))
+    return default if env.MQ_MAX_CONNECTIONS is None else env.MQ_MAX_CONNECTIONS
+
+
+def amqp_limiter(max_open: int) -> ConnectionLimiter:
+    """Return the connection limiter that the AMQP and AMQPS ports share."""
+    return ConnectionLimiter("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
+
+
+def connection_settings() -> ConnectionSettings:
+    """Return the connection settings, with unpredictable server-generated names."""
+    return ConnectionSettings(
+        token=lambda: secrets.token_urlsafe(16),
+        heartbeat=env.MQ_HEARTBEAT,
+        frame_max=env.MQ_FRAME_MAX,
+        channel_max=env.MQ_CHANNEL_MAX,
+        max_message_size=env.MQ_MAX_MESSAGE_SIZE,
+        mechanisms=env.MQ_AUTH_MECHANISMS,
+    )

@@ -1,0 +1,302 @@
+"""Implements ``core.amqp.port.Broker``, the interface between AMQP connections and this node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine import RABBITMQ_VERSION, __version__
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.connection import Connection
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.authorization import check_not_console_vhost
+from brokers.embedded.engine.core.metadata.events import (
+    Event,
+    TracingChanged,
+    UserChanged,
+    UserDeleted,
+    VHostDeleted,
+)
+from brokers.embedded.engine.core.metadata.state_machine import Result
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.routing.traffic import PublishTraffic
+from brokers.embedded.engine.credentials import Keyring
+from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
+from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
+from brokers.embedded.engine.node.listeners.client_registry import ClientRegistry
+from brokers.embedded.engine.node.listeners.counters import Counters
+from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.event_exchange import EventExchange
+from brokers.embedded.engine.node.listeners.firehose import Firehose
+from brokers.embedded.engine.node.listeners.logins import Logins
+from brokers.embedded.engine.node.listeners.publish_router import PublishRouter
+from brokers.embedded.engine.node.listeners.requests import Requests
+from brokers.embedded.engine.node.listeners.revocation import Revocation
+from brokers.embedded.engine.node.listeners.subscriptions import Subscriptions
+from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.cluster.isolation import Isolation
+    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressure
+    from brokers.embedded.engine.node.listeners.oauth_settings import OAuthSettings
+    from brokers.embedded.engine.node.listeners.token_logins import TokenLogins
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+
+CAPABILITIES = {
+    "publisher_confirms": True,
+    "exchange_exchange_bindings": True,
+    "basic.nack": True,
+    "consumer_cancel_notify": True,
+    "connection.blocked": True,
+    "consumer_priorities": True,
+    "authentication_failure_close": True,
+    "per_consumer_qos": True,
+    "direct_reply_to": True,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ClientControls:
+    """The open connections, and the limits that apply to all of them. Alarms and queues use them too."""
+
+    connections: dict[Connection, str]
+    flow: PublishFlowControl
+    input_memory: InputMemory
+    time_slice: TimeSlice
+    revocation: Revocation
+
+
+class NodeBroker:
+    """The broker that all connections of a node share.
+
+    It admits and releases connections. ``router``, ``topology`` and ``subscriptions`` serve their channels.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        service: MetadataService,
+        queues: Queues,
+        isolation: Isolation,
+        backpressure: QueueBackpressure,
+        replies: Replies,
+        clients: ClientControls,
+        console: Keyring,
+        oauth: OAuthSettings | None,
+    ) -> None:
+        """``console`` holds the accepted passwords of the console's own user."""
+        metadata, local, scheduler, clock = cluster.metadata, cluster.local, cluster.scheduler, cluster.clock
+        connections = clients.connections
+        self._me = local.me.id
+        self._metadata = metadata
+        self._replies = replies
+        self._isolation = isolation
+        self.requests = Requests(scheduler.awake, isolation.should_refuse_requests)
+        self.connections = connections
+        """Open connections and their IDs."""
+        self.flow = clients.flow
+        self.memory = clients.input_memory
+        self.slice = clients.time_slice
+        self.counters = Counters()
+        self.traffic = PublishTraffic()
+        self.activity = ClientActivity(clock.now)
+        self.firehose = Firehose(local.me.name, self._metadata, queues.link)
+        self._clients = ClientRegistry(metadata, local.boot, cluster.directory, connections)
+        self.router = PublishRouter(
+            metadata, self._me, queues, backpressure, replies, self.firehose, self.traffic
+        )
+        self.topology = TopologyRequests(
+            cluster, service, queues, replies, connections, self.requests, self.counters, self.activity
+        )
+        self.subscriptions = Subscriptions(
+            metadata, cluster.lease, queues, isolation, replies, self.topology, self.requests, self.activity
+        )
+        # The management API acts through the broker, like a client.
+        self.administer = self.topology.administer
+        self.submit = self.topology.submit
+        self.await_lease = self.topology.await_lease
+        self.default_queue_type = self.topology.default_queue_type
+        self.peer_client_counts = self._clients.peer_counts
+        self.logins = Logins(self._metadata, console, scheduler.loop)
+        self.token_logins: TokenLogins | None = None
+        if oauth is not None:
+            # Imported on demand: the cryptography library adds to every node's start time and memory.
+            from brokers.embedded.engine.node.listeners import token_logins
+
+            self.token_logins = token_logins.TokenLogins(oauth, self._metadata, self.slice, scheduler.loop)
+        self.revocation = clients.revocation
+        self.events = EventExchange(
+            local.me.name, self._metadata, queues.link, connections, self.slice, scheduler.wake, clock.now
+        )
+        self._properties: dict[str, object] = {
+            "product": "RabbitMQ",  # why: docs/decisions/0030-presented-as-rabbitmq.md
+            "version": RABBITMQ_VERSION,
+            "platform": f"mqconsole {__version__} (Python)",
+            "copyright": "mqconsole contributors",
+            "information": "Not RabbitMQ, but compatible. Licensed under the Apache License 2.0",
+            "cluster_name": local.cluster_name,
+            "node": local.me.name,
+            "capabilities": CAPABILITIES,
+        }
+
+    def server_properties(self) -> dict[str, object]:
+        name = self._metadata.state.cluster_name(str(self._properties["cluster_name"]))
+        return {**self._properties, "cluster_name": name}
+
+    @property
+    def console_connections(self) -> int:
+        """The number of connections to the console's virtual host, which statistics leave out."""
+        return len(self._clients.by_vhost.get(CONSOLE_VHOST, ()))
+
+    def opened(self, connection: Connection) -> str:
+        """Register a new connection and return its ID."""
+        self.counters.opened += 1
+        return self._clients.add(connection)
+
+    def register_direct(self, connection: Connection, user: str) -> None:
+        """Register a direct connection of an authenticated internal user, in place of ``opened`` and a login."""
+        account = self._metadata.state.users.get(user)
+        if account is None:
+            raise errors.not_allowed(f"user '{user}' does not exist")
+        self.opened(connection)
+        connection.user, connection.password_hash = user, account.password_hash
+        self._clients.on_logged_in(connection)
+
+    def authenticate(
+        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        account = self._metadata.state.users.get(user)
+        connection.password_hash = "" if account is None else account.password_hash
+
+        def on_checked(error: AmqpError | None) -> None:
+            if error is None and not connection.is_released:
+                connection.user = user if connection.token is None else connection.token.user
+                # Checking a password takes time, and a change of the user in that time has missed this connection.
+                if self.revocation.reason_to_close(connection):
+                    error = errors.login_refused(connection.mechanism)
+                else:
+                    self._clients.on_logged_in(connection)
+            self.events.login_checked(connection, connection.user or user, error)
+            done(error)
+
+        if connection.login_restriction:
+            self.logins.check_restricted(connection, user, password, on_checked)
+        elif self.token_logins is not None and self.token_logins.is_token(password):
+            self.token_logins.log_in(connection, password, on_checked)
+        else:
+            self.logins.check(connection, user, password, on_checked)
+
+    def update_secret(
+        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
+    ) -> None:
+        if connection.token is None or self.token_logins is None:
+            done(None)  # A password does not expire, and the connection keeps its user.
+            return
+
+        def on_checked(error: AmqpError | None) -> None:
+            if error is None:
+                self.revocation.review(connection)
+            done(error)
+
+        self.token_logins.update(connection, secret, on_checked)
+
+    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
+        try:
+            self._check_available()
+            check_not_console_vhost(connection.user, vhost)
+            if vhost == CONSOLE_VHOST and vhost not in self._metadata.state.vhosts:
+                self._create_console_vhost(connection, done)
+                return
+            self._metadata.check_open(connection.principal, vhost)
+            self._clients.admit_to_vhost(connection, vhost)
+        except AmqpError as error:
+            done(error)
+        else:
+            self._update_tracing(connection, vhost)
+            self.events.connection_opened(connection, vhost)
+            done(None)
+
+    def _create_console_vhost(self, connection: Connection, done: Callable[[AmqpError | None], None]) -> None:
+        """Create the reserved virtual host at its first use, then open it."""
+
+        def created(result: Result | AmqpError) -> None:
+            error = result if isinstance(result, AmqpError) else result.error
+            if error is not None:
+                done(error)
+            elif connection in self.connections:
+                self.open(connection, CONSOLE_VHOST, done)
+
+        def create(error: AmqpError | None) -> None:
+            # With a lease the topology is current. Creating the virtual host again would erase its tags.
+            if error is None and CONSOLE_VHOST not in self._metadata.state.vhosts:
+                self.submit(commands.set_vhost(CONSOLE_VHOST, "", ()), created)
+            else:
+                created(Result(error))
+
+        self.await_lease(create)
+
+    def _check_available(self) -> None:
+        """Raise ``AmqpError`` 320 while this node is isolated or drained of its clients."""
+        if self._isolation.is_isolated:
+            raise errors.connection_forced(self._isolation.reason)
+        node = self._metadata.state.nodes.get(self._me)
+        if node is not None and node.drain == "clients":
+            raise errors.connection_forced(
+                f"{node.name} is being drained for maintenance; connect to another node"
+            )
+
+    def admit_channel(self, connection: Connection) -> AmqpError | None:
+        return self._clients.admit_channel(connection)
+
+    def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
+        self.subscriptions.release(channel, consumers)
+        self.requests.abandon(channel)
+        self._replies.forget(channel)
+        self.router.forget_channel(channel)
+
+    def disconnect(self, predicate: Callable[[Connection], bool], reason: str) -> int:
+        """Close the connections that match ``predicate`` with ``reason``, and return their number."""
+        matching = [connection for connection in self.connections if predicate(connection)]
+        for connection in matching:
+            connection.close_soon(reason)
+        return len(matching)
+
+    def closed(self, connection: Connection) -> None:
+        if connection in self._clients.by_vhost.get(connection.vhost, ()):
+            self.events.connection_closed(connection)
+        connection_id = self._clients.remove(connection)
+        if connection_id is not None:
+            self.counters.on_connection_closed(connection, self._metadata.state.vhosts.get(connection.vhost))
+        self.router.forget_connection(connection)
+        self.revocation.forget(connection)
+        if self.token_logins is not None:
+            self.token_logins.forget(connection)
+        if connection_id is not None:
+            self.topology.release_exclusive_queues(connection, connection_id)
+
+    def after_cleanup(self, connection: Connection, done: Callable[[], None]) -> None:
+        self.topology.cleanups.wait(connection, done)
+
+    def topology_changed(self, event: Event) -> None:
+        """Invalidate cached routes and checked headers, and review the connections whose access has changed."""
+        if isinstance(event, TracingChanged):
+            for connection in self._clients.by_vhost.get(event.vhost, ()):
+                self._update_tracing(connection, event.vhost)
+        elif isinstance(event, UserChanged | UserDeleted | VHostDeleted):
+            index = self._clients.by_vhost if isinstance(event, VHostDeleted) else self._clients.by_user
+            for connection in tuple(index.get(event.name, ())):
+                self.revocation.review(connection)
+        self.router.on_topology_changed()
+
+    def _update_tracing(self, connection: Connection, vhost: str) -> None:
+        connection.on_sent = self.firehose.delivered if self.firehose.is_enabled(vhost) else None
+
+    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
+        self.revocation.check_publish(channel.connection, route, header)

@@ -1,0 +1,240 @@
+"""Direct reply-to: replies go straight to the requesting channel, bypassing all queues.
+
+A channel that consumes from the pseudo-queue ``amq.rabbitmq.reply-to`` gets an address, which replaces
+``reply_to`` in its requests. A message published to that address through the default exchange reaches the
+channel from any node. Replies are not stored: a reply whose channel is gone is dropped, as in RabbitMQ
+(https://www.rabbitmq.com/docs/direct-reply-to).
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from struct import Struct
+from weakref import WeakKeyDictionary
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
+from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Outcome
+
+ADDRESS_PREFIX = DIRECT_REPLY_TO + "."
+
+REPLY, EXISTS_QUERY, EXISTS_RESULT = 0, 1, 2
+"""The frame types between nodes: a reply, a query for whether an address exists, and its result."""
+
+MAX_PENDING_QUERIES = 1024
+MAX_HELD_BYTES = 16 << 20
+"""Limit of the replies held while the node's permissions are not current. Further replies are dropped."""
+
+_REPLY_HEADER = Struct(">BHHI")
+_QUERY_HEADER = Struct(">BQH")
+_RESULT_FRAME = Struct(">BQ?")
+
+
+class ReplyQueue:
+    """The pseudo-queue of direct reply-to consumers. It stores no messages, so there is nothing to acknowledge."""
+
+    name = DIRECT_REPLY_TO
+    group = -1
+
+    def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
+        """See ``client.Queue``. Replies are not limited."""
+
+    def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
+        """See ``client.Queue``. Replies need no acknowledgement."""
+
+    def commit_settlements(self, done: Callable[[bool], None]) -> None:
+        done(True)
+
+
+class Replies:
+    """The reply addresses of this node's channels, and the routing of replies to other nodes.
+
+    ``send(node, parts, address)`` sends a frame to a peer, in order with the other frames for that address,
+    and returns False if the peer is unreachable. Replies are held while ``is_current()`` is false, because
+    the node may have missed a revocation.
+    """
+
+    def __init__(
+        self,
+        me: int,
+        send: Callable[[int, Sequence[bytes], str], bool],
+        is_current: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._is_current = is_current
+        self._held: deque[tuple[str, bytes, bytes, bytes]] = deque()
+        self._held_bytes = 0
+        self._me = me
+        self._send = send
+        self._queue = ReplyQueue()
+        self._consumers: dict[str, Consumer] = {}
+        self._addresses: WeakKeyDictionary[ClientChannel, str] = WeakKeyDictionary()
+        self._pending_queries: dict[int, Callable[[bool], None]] = {}
+        self._last_query_id = 0
+
+    # -- channels -------------------------------------------------------------------------------------
+
+    def consume(self, channel: ClientChannel, consumer: Consumer) -> None:
+        """Register the channel's reply consumer.
+
+        Raise ``AmqpError`` 406 if it uses manual acknowledgements or the channel already has one.
+        """
+        if not consumer.no_ack:
+            raise errors.precondition_failed("reply consumer cannot acknowledge")
+        if channel in self._addresses:
+            raise errors.precondition_failed("reply consumer already set")
+        address = (
+            f"{ADDRESS_PREFIX}{self._me}.{secrets.token_urlsafe(18)}.{_vhost_tag(channel.connection.vhost)}"
+        )
+        consumer.queue = self._queue
+        self._addresses[channel] = address
+        self._consumers[address] = consumer
+
+    def address(self, channel: ClientChannel) -> str:
+        """Return the channel's reply address. Raise ``AmqpError`` 406 if it has no reply consumer."""
+        address = self._addresses.get(channel)
+        if address is None:
+            raise errors.precondition_failed("fast reply consumer does not exist")
+        return address
+
+    def forget(self, channel: ClientChannel) -> None:
+        """Remove the channel's reply consumer, if it has one."""
+        address = self._addresses.pop(channel, None)
+        if address is not None:
+            del self._consumers[address]
+
+    def is_reply_consumer(self, consumer: Consumer) -> bool:
+        return getattr(consumer, "queue", None) is self._queue
+
+    # -- addresses ------------------------------------------------------------------------------------
+
+    def exists(self, address: str, on_result: Callable[[bool], None]) -> None:
+        """Call ``on_result`` with whether a channel has this address.
+
+        For an address on a peer the callback runs later, and never if that peer is lost in the meantime.
+        """
+        node = _node_of(address)
+        if node is None or node == self._me:
+            on_result(address in self._consumers)
+            return
+        self._last_query_id += 1
+        raw = address.encode()
+        if not self._send(
+            node, [_QUERY_HEADER.pack(EXISTS_QUERY, self._last_query_id, len(raw)), raw], address
+        ):
+            on_result(False)
+            return
+        self._pending_queries[self._last_query_id] = on_result
+        if len(self._pending_queries) > MAX_PENDING_QUERIES:
+            del self._pending_queries[next(iter(self._pending_queries))]
+
+    def deliver(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
+        """Deliver a reply to the channel that has ``address``, if there is one."""
+        node = _node_of(address)
+        if node == self._me:
+            if self._is_current():
+                self._send_held()
+                self._send_to_consumer(address, route, header, body)
+            elif self._held_bytes < MAX_HELD_BYTES:
+                self._held.append((address, route, header, body))
+                self._held_bytes += ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
+        elif node is not None:
+            raw = address.encode()
+            head = _REPLY_HEADER.pack(REPLY, len(raw), len(route), len(header))
+            self._send(node, [head + raw + route + header, body], address)
+
+    def resume_deliveries(self) -> None:
+        """Deliver the replies that were held while this node's permissions may have been outdated.
+
+        Called every tick.
+        """
+        if self._held and self._is_current():
+            self._send_held()
+
+    def _send_held(self) -> None:
+        self._held_bytes = 0
+        while self._held:
+            self._send_to_consumer(*self._held.popleft())
+
+    def _send_to_consumer(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
+        consumer = self._consumers.get(address)
+        if consumer is not None and not consumer.channel.connection.is_close_pending:
+            consumer.send([(0, False, route, header, body)])  # Prefetch limits do not apply to replies.
+
+    # -- other nodes ----------------------------------------------------------------------------------
+
+    def receive(self, node: int, frame: bytes, rest: bytes) -> None:
+        """Handle a peer's frame, with a large body in ``rest``. Raise ``ValueError`` if it is malformed."""
+        kind = frame[0]
+        if kind == REPLY and len(frame) >= _REPLY_HEADER.size:
+            _, *sizes = _REPLY_HEADER.unpack_from(frame)
+            address, route, header, body = _split_frame(frame, _REPLY_HEADER.size, sizes)
+            self.deliver(address.decode(), route, header, body + rest)
+        elif kind == EXISTS_QUERY and len(frame) >= _QUERY_HEADER.size:
+            _, number, size = _QUERY_HEADER.unpack_from(frame)
+            raw, _ = _split_frame(frame, _QUERY_HEADER.size, [size])
+            queried = raw.decode()
+            self._send(node, [_RESULT_FRAME.pack(EXISTS_RESULT, number, queried in self._consumers)], queried)
+        elif kind == EXISTS_RESULT and len(frame) == _RESULT_FRAME.size:
+            _, number, exists = _RESULT_FRAME.unpack(frame)
+            on_result = self._pending_queries.pop(number, None)
+            if on_result is not None:
+                on_result(exists)
+        else:
+            raise ValueError(
+                f"malformed direct reply-to message from another node: kind {kind}, {len(frame)} bytes"
+            )
+
+
+class ReplyTarget:
+    """The publish target (``client.Target``) for messages sent to a direct reply-to address."""
+
+    __slots__ = ("_address", "_replies")
+
+    def __init__(self, replies: Replies, address: str) -> None:
+        self._replies = replies
+        self._address = address
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        """See ``client.Target``. No queue receives the message, so a mandatory one is also returned."""
+        self._replies.deliver(self._address, route, header, body)
+        if mandatory:
+            channel.returned(route, header, body)
+        if tag:
+            channel.on_acked(tag, tag)
+
+
+def is_reachable_from(address: str, vhost: str) -> bool:
+    """Return whether publishers in ``vhost`` may use ``address``. One without a vhost has no consumer."""
+    tags = address.removeprefix(ADDRESS_PREFIX).split(".")[2:]
+    return not tags or tags == [_vhost_tag(vhost)]
+
+
+def _vhost_tag(vhost: str) -> str:
+    return sha256(vhost.encode("utf-8", "surrogateescape")).hexdigest()[:12]
+
+
+def _node_of(address: str) -> int | None:
+    """Return the node that issued the address, or None if the address is malformed."""
+    number, dot, _ = address.removeprefix(ADDRESS_PREFIX).partition(".")
+    return int(number) if dot and address.isascii() and number.isdigit() and len(number) < 6 else None
+
+
+def _split_frame(frame: bytes, pos: int, sizes: Sequence[int]) -> list[bytes]:
+    """Return consecutive pieces of ``sizes`` starting at ``pos``, followed by the remainder."""
+    pieces = []
+    for size in sizes:
+        pieces.append(frame[pos : pos + size])
+        pos += size
+    if pos > len(frame):
+        raise ValueError(
+            f"a direct reply-to message of {len(frame)} bytes from another node is truncated; expected at "
+            f"least {pos}"
+        )
+    return [*pieces, frame[pos:]]

@@ -1,0 +1,196 @@
+"""Authenticates clients by password or client certificate, and throttles failed attempts."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol
+from weakref import WeakKeyDictionary
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
+from brokers.embedded.engine.core.amqp.constants import EXTERNAL
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.core.metadata.login_throttle import LoginThrottle, source_key
+from brokers.embedded.engine.core.metadata.passwords import DUMMY_HASH, verify_password
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.credentials import Keyring
+from brokers.embedded.engine.safe_log import unauthenticated_log
+from brokers.environment import env
+
+MAX_CACHED_LOGINS = 10_000
+
+Done = Callable[[AmqpError | None], None]
+
+
+class Client(Protocol):
+    """The origin of a login: an AMQP connection, or a request to the management API."""
+
+    @property
+    def peer(self) -> str: ...
+    @property
+    def loopback(self) -> bool: ...
+    @property
+    def mechanism(self) -> str: ...
+
+
+class Logins:
+    """Authenticates all connections of a node.
+
+    Password hashes are computed in a thread. A verified password is cached until the user's hash changes.
+    """
+
+    def __init__(self, metadata: Metadata, console: Keyring, loop: asyncio.AbstractEventLoop) -> None:
+        """``console`` holds the accepted passwords of the console's own user."""
+        self._metadata = metadata
+        self._console = console
+        self._loopback_users = {*env.MQ_LOOPBACK_USERS, CONSOLE_USER}
+        self._guest_check = ("", False)
+        """The last checked password hash of guest, and whether it is that of the default password."""
+        self._console_logins: WeakKeyDictionary[Connection, bytes] = WeakKeyDictionary()
+        self._loop = loop
+        self.succeeded = 0
+        self.failed = 0
+        self._throttle = LoginThrottle()
+        self._verified: dict[str, bytes] = {}
+        self._hashes_in_flight: Counter[str] = Counter()
+        """The number of pending hash computations, by source address."""
+        self._verify_key = secrets.token_bytes(32)
+        self._executor = ThreadPoolExecutor(1, "password")
+        """A single thread, so that unauthenticated clients cannot occupy more than one core."""
+
+    def check(self, connection: Connection, user: str, password: str, done: Done) -> None:
+        """Authenticate ``user``, and call ``done`` with None or an error, possibly after a delay."""
+        done = self._counting(done)
+        if user == CONSOLE_USER and (connection.loopback or connection.is_tunneled):
+            credentials = password.encode("utf-8", "surrogateescape")
+            if connection.mechanism != EXTERNAL and any(
+                hmac.compare_digest(credentials, known) for known in self._console
+            ):
+                self._console_logins[connection] = credentials
+                done(None)
+            else:
+                self._reject(connection, user, "wrong console password or mechanism", done)
+        else:
+            self.check_user(connection, user, password, done)
+
+    def check_restricted(self, connection: Connection, user: str, password: str, done: Done) -> None:
+        """Refuse a login with a port or mechanism that is closed to applications, unless it is the console's."""
+        if user == CONSOLE_USER:
+            self.check(connection, user, password, done)
+        else:
+            self._reject(connection, user, connection.login_restriction, self._counting(done))
+
+    def check_user(self, client: Client, user: str, password: str, done: Done) -> None:
+        """Like ``check``, but accept only users in the metadata, which excludes the console's own user."""
+        if user in self._loopback_users and not client.loopback:
+            self._reject(client, user, "loopback only", done)
+        elif client.mechanism != EXTERNAL:
+            self._check_password(client, user, password, done)
+        elif user in self._metadata.state.users:
+            done(None)
+        else:
+            self._reject(client, user, "no such user", done)
+
+    def is_loopback_only(self, user: str) -> bool:
+        return user in self._loopback_users
+
+    async def has_default_guest_password(self) -> bool:
+        """Return whether the user guest exists and has the password "guest". This does not count as a login."""
+        guest = self._metadata.state.users.get("guest")
+        if guest is None or not guest.password_hash:
+            return False
+        if self._guest_check[0] != guest.password_hash:
+            matches = await self._loop.run_in_executor(
+                self._executor, verify_password, "guest", guest.password_hash
+            )
+            self._guest_check = guest.password_hash, matches
+        return self._guest_check[1]
+
+    def revoked_connections(self) -> list[Connection]:
+        """Return the console's open connections whose password is no longer accepted."""
+        return [
+            connection
+            for connection, password in self._console_logins.items()
+            if password not in self._console
+            and connection.state not in (ConnectionState.CLOSING, ConnectionState.CLOSED)
+        ]
+
+    def _counting(self, done: Done) -> Done:
+        def counted(error: AmqpError | None) -> None:
+            if error is None:
+                self.succeeded += 1
+            else:
+                self.failed += 1
+            done(error)
+
+        return counted
+
+    def _check_password(self, client: Client, user: str, password: str, done: Done) -> None:
+        source, started = _source(client), self._loop.time()
+        if self._throttle.delay(user, source, started) is None:
+            self._reject(client, user, "too many failed attempts", done)
+            return
+        account = self._metadata.state.users.get(user)
+        password_hash = account.password_hash if account is not None and account.password_hash else DUMMY_HASH
+        credentials = f"{user}\0{password_hash}\0{password}".encode("utf-8", "surrogateescape")
+        digest = hmac.digest(self._verify_key, credentials, "sha256")
+
+        def is_cached() -> bool:
+            return hmac.compare_digest(self._verified.get(user, b""), digest)
+
+        def verify() -> bool:
+            # A source that was blocked in the meantime must not keep the thread from other sources.
+            is_blocked = self._throttle.delay(user, source, started) is None
+            return is_cached() or (not is_blocked and verify_password(password, password_hash))
+
+        def conclude(is_correct: bool) -> None:
+            delay_s = self._throttle.record(user, source, self._loop.time(), is_correct=is_correct)
+            if delay_s is None:
+                self._reject(client, user, "too many failed attempts", done)
+            elif delay_s:
+                self._loop.call_later(delay_s, answer, is_correct)
+            else:
+                answer(is_correct)
+
+        def answer(is_correct: bool) -> None:
+            # The user may have been deleted or given another password since the check.
+            current = self._metadata.state.users.get(user)
+            if is_correct and current is not None and current.password_hash == password_hash:
+                done(None)
+            else:
+                self._reject(client, user, "wrong user or password", done)
+
+        def verified(future: asyncio.Future[bool]) -> None:
+            self._hashes_in_flight[source] -= 1
+            if not self._hashes_in_flight[source]:
+                del self._hashes_in_flight[source]
+            error = future.exception()
+            if error is not None:
+                unauthenticated_log.error("cannot verify the password hash of %r: %s", user, error)
+            is_correct = error is None and future.result()
+            if is_correct:
+                if len(self._verified) >= MAX_CACHED_LOGINS:
+                    self._verified.clear()
+                self._verified[user] = digest
+            conclude(is_correct)
+
+        # In a burst of guesses, the correct one must not overtake the failures that would have blocked it.
+        if source not in self._hashes_in_flight and is_cached():
+            conclude(True)
+        else:
+            self._hashes_in_flight[source] += 1
+            self._loop.run_in_executor(self._executor, verify).add_done_callback(verified)
+
+    def _reject(self, client: Client, user: str, reason: str, done: Done) -> None:
+        unauthenticated_log.warning("login of %.255r from %s refused: %s", user, client.peer, reason)
+        done(errors.login_refused(client.mechanism))
+
+
+def _source(client: Client) -> str:
+    return source_key(client.peer.partition(" -> ")[0].rpartition(":")[0])

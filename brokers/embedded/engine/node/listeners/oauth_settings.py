@@ -1,0 +1,55 @@
+"""Settings for OAuth 2 logins of AMQP clients, from the ``MQ_OAUTH_`` variables. See docs/oauth2.md."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from brokers.embedded.engine.config import ConfigError
+from brokers.environment import OAUTH_ALGORITHMS, Environment
+
+MAX_TOKEN_BYTES: Final = 16 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class OAuthSettings:
+    issuer: str
+    resource_server_id: str
+    scope_prefix: str
+    jwks_url: str = ""
+    """Empty: taken from the issuer's discovery document."""
+    ca_file: str | None = None
+    algorithms: tuple[str, ...] = OAUTH_ALGORITHMS
+    scope_claims: tuple[str, ...] = ("scope",)
+    username_claims: tuple[str, ...] = ("sub", "client_id")
+
+    def tls_context(self) -> ssl.SSLContext:
+        return ssl.create_default_context(cafile=self.ca_file)
+
+
+def from_environment(environment: Mapping[str, str] = os.environ) -> OAuthSettings | None:
+    """Return the settings, or None if OAuth 2 is off. Raises ``ConfigError`` for unusable ones."""
+    env = Environment(environment)
+    issuer, server_id = env.MQ_OAUTH_ISSUER, env.MQ_OAUTH_RESOURCE_SERVER_ID
+    if not issuer and not server_id:
+        return None
+    if not issuer or not server_id:
+        raise ConfigError("OAuth 2 needs both MQ_OAUTH_ISSUER and MQ_OAUTH_RESOURCE_SERVER_ID")
+    settings = OAuthSettings(
+        issuer,
+        server_id,
+        env.MQ_OAUTH_SCOPE_PREFIX or f"{server_id}.",
+        env.MQ_OAUTH_JWKS_URL,
+        env.MQ_OAUTH_CA,
+        env.MQ_OAUTH_ALGORITHMS,
+        ("scope", *env.MQ_OAUTH_ADDITIONAL_SCOPES_KEY),
+        (*env.MQ_OAUTH_PREFERRED_USERNAME_CLAIMS, "sub", "client_id"),
+    )
+    try:
+        settings.tls_context()
+    except OSError as error:
+        raise ConfigError(f"MQ_OAUTH_CA ({settings.ca_file}) must be a readable PEM file: {error}") from error
+    return settings

@@ -1,0 +1,214 @@
+"""Implements ``core.amqp.port.Router``: resolves the routes of a node's publishers to targets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.routes import ROUTE_POOL_BYTES, split_route
+from brokers.embedded.engine.core.client import ClientChannel, ClientConnection, Target
+from brokers.embedded.engine.core.messages.dead_lettering import X_DEATH, mark_republished, rewrite_header
+from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, QueueInfo
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
+from brokers.embedded.engine.core.routing.delayed import get_delay_ms
+from brokers.embedded.engine.core.routing.router import BCC, check_sender_routes, sender_routes, static_route
+from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.core.routing.traffic import PublishTraffic
+from brokers.embedded.engine.node.listeners.direct_reply_to import (
+    ADDRESS_PREFIX,
+    Replies,
+    ReplyTarget,
+    is_reachable_from,
+)
+from brokers.embedded.engine.node.listeners.firehose import Firehose
+from brokers.embedded.engine.node.queues.targets import (
+    ComputedTarget,
+    FanoutTarget,
+    Gather,
+    NoTarget,
+    QueueTarget,
+    RewritingTarget,
+    SampledTarget,
+    pin_target,
+)
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressure
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+
+IMPERSONATOR = "impersonator"
+"""The user tag that permits publishing with another user's ``user-id``."""
+
+
+class PublishRouter:
+    """Authorizes and routes publishes, and keeps the connections' route caches consistent with the topology."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        me: int,
+        queues: Queues,
+        backpressure: QueueBackpressure,
+        replies: Replies,
+        firehose: Firehose,
+        traffic: PublishTraffic,
+    ) -> None:
+        self._metadata = metadata
+        self._me = me
+        self._queues = queues
+        self._taps = queues.exchange_taps
+        self._admit = backpressure.admit
+        self._replies = replies
+        self._firehose = firehose
+        self._traffic = traffic
+        self._generation = 0
+        self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
+        self._caching: set[ClientConnection] = set()
+        """Connections that may have cached a route or a checked header since the last topology change."""
+        self._gathers: WeakKeyDictionary[ClientChannel, Gather] = WeakKeyDictionary()
+
+    def on_topology_changed(self) -> None:
+        """Invalidate the caches if the metadata that they depend on has changed.
+
+        Only connections that have filled a cache since the previous change are visited, so the cost does not
+        depend on the number of connections. Caches are cleared in place: a read may be partly processed.
+        """
+        if self._generation != self._metadata.generation:
+            self._generation = self._metadata.generation
+            self.invalidate_routes()
+
+    def invalidate_routes(self) -> None:
+        """Make all connections resolve their routes and check their headers again."""
+        caching, self._caching = self._caching, set()
+        for connection in caching:
+            connection.routes.clear()
+            self._route_pool.release(connection.routes.clear)
+            connection.checked_header = b""
+
+    def forget_channel(self, channel: ClientChannel) -> None:
+        self._gathers.pop(channel, None)
+
+    def forget_connection(self, connection: ClientConnection) -> None:
+        self._caching.discard(connection)
+        self._route_pool.release(connection.routes.clear)
+        self._traffic.on_connection_closed(connection)
+
+    def may_impersonate(self, connection: ClientConnection) -> bool:
+        self._caching.add(connection)
+        principal = connection.principal
+        account = self._metadata.state.users.get(principal) if isinstance(principal, str) else principal
+        return account is not None and IMPERSONATOR in account.tags
+
+    def resolve(self, channel: ClientChannel, route: bytes) -> Target:
+        exchange, key = split_route(route)
+        connection = channel.connection
+        budget = WorkBudget()
+        vhost = authorize_publish(
+            self._metadata, connection.vhost, connection.principal, exchange, (key,), budget
+        )
+        if key.startswith(ADDRESS_PREFIX) and exchange == DEFAULT_EXCHANGE:
+            if not is_reachable_from(key, vhost.name):
+                return self._target_for_queues(connection, vhost, exchange, ())
+            self._traffic.counters(vhost, exchange).routed += 1  # This route is resolved for each message.
+            reply = ReplyTarget(self._replies, key)
+            return self._firehose.target(reply, ()) if vhost.tracing else reply
+        visited = {exchange} if self._taps.by_vhost else None
+        queues = static_route(vhost, exchange, key, budget, visited=visited)
+        target: Target
+        if queues is None:
+            target = ComputedTarget(partial(self._target, connection, exchange, key))
+        else:
+            target = self._target_for_queues(connection, vhost, exchange, queues)
+            if visited:
+                target = self._sampled(target, vhost, visited)
+        self._caching.add(connection)
+        connection.routes.store(route, target, len(queues or ()))
+        self._route_pool.account(connection.routes.clear, connection.routes.memory_bytes())
+        return target
+
+    def resolve_special(self, channel: ClientChannel, route: bytes, header: bytes) -> Target:
+        connection = channel.connection
+        properties = decode_properties(header)
+        headers = properties.headers or {}
+        check_sender_routes(headers)
+        keys = sender_routes(headers)
+        if keys:
+            exchange, key = split_route(route)
+            budget = WorkBudget()
+            authorize_publish(
+                self._metadata, connection.vhost, connection.principal, exchange, (key, *keys), budget
+            )
+            target: Target = self._target(connection, exchange, key, header, keys, budget)
+        else:
+            target = connection.routes.get(route) or self.resolve(channel, route)
+        is_direct_reply = properties.reply_to == DIRECT_REPLY_TO
+        strips_bcc = BCC in headers
+        if strips_bcc and self._is_delayed(connection.vhost, route, headers):
+            # The BCC keys are needed to route the message when it is due. They are stripped then.
+            strips_bcc = False
+        if is_direct_reply or strips_bcc:
+            reply_to = self._replies.address(channel) if is_direct_reply else None
+            header = rewrite_header(header, {}, frozenset({BCC}), reply_to=reply_to)
+        elif X_DEATH not in headers:
+            return target
+        return RewritingTarget(target, mark_republished(header))
+
+    def pin(self, target: Target, header: bytes) -> tuple[Target, int]:
+        return pin_target(target, header)
+
+    def _is_delayed(self, vhost: str, route: bytes, headers: Mapping[str, object]) -> bool:
+        exchange, _ = split_route(route)
+        return exchange in self._metadata.state.vhost(vhost).delay_queues and get_delay_ms(headers) > 0
+
+    def _target(
+        self,
+        connection: ClientConnection,
+        exchange: str,
+        key: str,
+        header: bytes,
+        extra_keys: Sequence[str] = (),
+        budget: WorkBudget | None = None,
+    ) -> Target:
+        virtual_host = self._metadata.state.vhost(connection.vhost)
+        visited = {exchange} if self._taps.by_vhost else None
+        queues = find_queues(
+            virtual_host, exchange, key, lazy_headers(header), extra_keys, budget, self._me, visited=visited
+        )
+        target = self._target_for_queues(connection, virtual_host, exchange, queues)
+        return self._sampled(target, virtual_host, visited) if visited else target
+
+    def _sampled(self, target: Target, vhost: VHost, exchanges: set[str]) -> Target:
+        """Wrap ``target`` if any of the ``exchanges`` on its route has a live tail."""
+        samplers = self._taps.samplers(vhost.name, exchanges)
+        return SampledTarget(target, samplers) if samplers else target
+
+    def _target_for_queues(
+        self, connection: ClientConnection, vhost: VHost, exchange: str, queues: Sequence[QueueInfo]
+    ) -> Target:
+        flow = self._traffic.flow(connection, vhost, exchange, queues)
+        target: Target
+        if queues:
+            links = tuple(map(self._queues.link, queues))
+            target = (
+                QueueTarget(links[0], self._admit, flow)
+                if len(links) == 1
+                else FanoutTarget(links, self._gather, self._admit, flow)
+            )
+        else:
+            target = NoTarget(flow)
+        return self._firehose.target(target, queues) if vhost.tracing else target
+
+    def _gather(self, channel: ClientChannel) -> Gather:
+        gather = self._gathers.get(channel)
+        if gather is None:
+            gather = self._gathers[channel] = Gather(channel)
+        return gather

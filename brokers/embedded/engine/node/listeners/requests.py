@@ -1,0 +1,294 @@
+"""Client requests that wait for the cluster: timeouts, withdrawal, and how a failure is reported.
+
+A request that is refused never takes effect. Once a step that changes state has left this node, the request can no
+longer be refused: it fails with ``OutcomeUnknownError``, and only after that step can no longer remove anything
+that is confirmed later.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Hashable
+from math import inf
+from typing import NamedTuple
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.lease import MAX_EFFECT_DELAY_S
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.session.link import QueueLink
+
+NO_LEADER_TIMEOUT_S = 15.0
+"""How long a request waits for a queue or cluster that has no leader."""
+LEADER_TIMEOUT_S = 60.0
+"""How long a request waits for a leader, whose disks may be slow."""
+NOWAIT_GRACE_S = 1.0
+"""How long a ``nowait`` request continues after its client has left. Such clients do not wait before they close."""
+TIMEOUT_CHECK_INTERVAL_S = 0.25
+RESUME_BATCH_SIZE = 256
+"""Maximum number of deferred requests that resume in one tick."""
+
+_log = logging.getLogger(__name__)
+
+
+class OutcomeUnknownError(AmqpError):
+    """The request was not answered in time, and it may have taken effect."""
+
+
+class Dependency(NamedTuple):
+    """The queue or cluster that a client request is waiting for, and the error to report if it times out."""
+
+    name: str
+    make_error: Callable[[str], AmqpError]
+    has_leader: Callable[[], bool]
+    needs_topology: bool = False
+    """The request is waiting for this node's topology to be current."""
+
+    def awaiting_topology(self) -> Dependency:
+        return self._replace(has_leader=lambda: False, needs_topology=True)
+
+
+CLUSTER = Dependency("the cluster", errors.internal_error, lambda: False)
+
+
+def queue_dependency(info: QueueInfo, link: QueueLink | None = None) -> Dependency:
+    name = f"queue '{info.name}' in vhost '{info.vhost}'"
+    return Dependency(name, errors.not_found, lambda: link is not None and link.leader is not None)
+
+
+def crashed_error(info: QueueInfo) -> AmqpError:
+    return errors.not_found(f"queue '{info.name}' in vhost '{info.vhost}' has crashed and failed to restart")
+
+
+Withdraw = Callable[[], float | None]
+"""Stops a step from being sent again. Returns the current time if it may still change state, otherwise None."""
+
+
+def _nothing_to_withdraw() -> None:
+    """Do nothing. This is the ``Withdraw`` callback of a request that has sent nothing to another node."""
+
+
+class Request:
+    """A client request that needs the cluster, such as a declare, from its arrival to its answer.
+
+    It waits for one step at a time, for example a metadata commit or the reply of a queue's leader.
+    """
+
+    __slots__ = (
+        "_done",
+        "_requests",
+        "_withdraw",
+        "deadline",
+        "dependency",
+        "failure",
+        "is_nowait",
+        "last_sent_at",
+        "owner",
+        "started_at",
+        "user",
+    )
+
+    def __init__(
+        self, requests: Requests, owner: Hashable, done: Callable[..., None], now: float, *, is_nowait: bool
+    ) -> None:
+        self._requests = requests
+        self._done: Callable[..., None] | None = done
+        self._withdraw: Withdraw = _nothing_to_withdraw
+        self.owner = owner
+        self.user = ""
+        """The user to whom the event exchange attributes the request's changes."""
+        self.is_nowait = is_nowait
+        self.started_at = now
+        self.deadline = inf
+        self.dependency: Dependency | None = None
+        self.last_sent_at: float | None = None
+        """When a step that can change state last left this node."""
+        self.failure: AmqpError | None = None
+        """The timeout error. It is reported only once the request can no longer take effect unexpectedly."""
+
+    def wait_for(self, dependency: Dependency, withdraw: Withdraw = _nothing_to_withdraw) -> None:
+        """Record what the request waits for next, and the callback that stops that step from being resent."""
+        self.dependency, self._withdraw = dependency, withdraw
+
+    def step(self, callback: Callable[..., None]) -> Callable[..., None]:
+        """Wrap ``callback`` to run only while the request is pending. An exception in it fails the request."""
+
+        def run(*values: object) -> None:
+            if self._done is None or self.failure is not None:
+                return
+            try:
+                callback(*values)
+            except Exception:
+                _log.exception("An AMQP client request failed with an unexpected exception")
+                self.withdraw()
+                self.finish(errors.internal_error("see the node's log"))
+
+        return run
+
+    def mark_effective(self) -> None:
+        """Record that the request has changed state, so that a later timeout is reported as an unknown outcome."""
+        if self.last_sent_at is None:
+            self.last_sent_at = -inf
+
+    def withdraw(self) -> None:
+        """Stop resending the request's current step, and record whether it may still take effect."""
+        withdraw, self._withdraw = self._withdraw, _nothing_to_withdraw
+        sent_at = withdraw()
+        if sent_at is not None:
+            self.last_sent_at = sent_at
+
+    def finish(self, *answer: object) -> None:
+        """Pass ``answer`` to the requester, unless the request has already ended."""
+        done = self._done
+        self._end()
+        if done is not None:
+            done(*answer)
+
+    def cancel(self) -> None:
+        """Withdraw the request without an answer, because the requester is gone."""
+        self.withdraw()
+        self._end()
+
+    def _end(self) -> None:
+        self._done, self._withdraw = None, _nothing_to_withdraw
+        self._requests.remove(self)
+
+
+class Requests:
+    """The pending requests of a node.
+
+    ``clock()`` excludes time during which the process was paused. ``is_cut_off()`` reports that the node has had no
+    majority for so long that requests should fail without waiting for their timeout.
+    """
+
+    def __init__(self, clock: Callable[[], float], is_cut_off: Callable[[], bool]) -> None:
+        self._clock = clock
+        self._is_cut_off = is_cut_off
+        self._pending: dict[Request, None] = {}
+        self._by_owner: dict[Hashable, Request] = {}
+        self._deferred: dict[Request, tuple[Callable[[], bool], Callable[[], None]]] = {}
+        self._check_at = 0.0
+
+    def start(self, done: Callable[..., None], owner: Hashable = None, *, is_nowait: bool = False) -> Request:
+        """Register a request. ``owner`` is its channel, which has at most one request at a time."""
+        request = Request(self, owner, done, self._clock(), is_nowait=is_nowait)
+        self._pending[request] = None
+        if owner is not None:
+            self._by_owner[owner] = request
+        return request
+
+    def remove(self, request: Request) -> None:
+        self._pending.pop(request, None)
+        self._deferred.pop(request, None)
+        if self._by_owner.get(request.owner) is request:
+            del self._by_owner[request.owner]
+
+    def defer(self, request: Request, condition: Callable[[], bool], resume: Callable[[], None]) -> None:
+        """Call ``resume`` in a later tick in which ``condition()`` is true, unless the request ends first."""
+        self._deferred[request] = condition, resume
+
+    def abandon(self, owner: Hashable) -> None:
+        """Withdraw the request of a channel that has closed."""
+        request = self._by_owner.pop(owner, None)
+        if request is None:
+            return
+        if request.is_nowait and request.dependency is not None and request.dependency.has_leader():
+            request.deadline = self._clock() + NOWAIT_GRACE_S
+        else:
+            request.cancel()
+
+    def tick(self) -> None:
+        """Resume deferred requests and fail those that have timed out."""
+        now = self._clock()
+        if now >= self._check_at:
+            self._check_at = now + TIMEOUT_CHECK_INTERVAL_S
+            is_cut_off = self._is_cut_off()
+            for request in list(self._pending):
+                self._check_timeout(request, now, is_cut_off=is_cut_off)
+        self.resume()
+
+    def resume(self) -> None:
+        """Resume the deferred requests whose condition is true."""
+        budget = RESUME_BATCH_SIZE
+        for request, (condition, resume) in list(self._deferred.items()):
+            if budget and request in self._deferred and condition():
+                budget -= 1
+                del self._deferred[request]
+                request.step(resume)()
+
+    def _check_timeout(self, request: Request, now: float, *, is_cut_off: bool) -> None:
+        if now >= request.deadline:
+            request.cancel()
+            return
+        if request.failure is None and request.dependency is not None:
+            reason = _timeout_reason(request.dependency, now - request.started_at, is_cut_off=is_cut_off)
+            if reason:
+                request.withdraw()
+                request.failure = _failure(
+                    request.dependency, reason, was_sent=request.last_sent_at is not None
+                )
+        if request.failure is not None and (
+            request.last_sent_at is None or now >= request.last_sent_at + MAX_EFFECT_DELAY_S
+        ):
+            request.finish(request.failure)
+
+
+class PendingCleanups:
+    """Counts the unfinished cleanups of each connection.
+
+    A cleanup deletes the connection's exclusive queues, or an auto-delete queue that lost its last consumer.
+    The close-ok or cancel-ok waits for it, so that the client can reuse the queue names immediately.
+    """
+
+    def __init__(self, requests: Requests) -> None:
+        self._requests = requests
+        self._pending: dict[Hashable, int] = {}
+        self._waiting: dict[Hashable, list[Callable[[], None]]] = {}
+
+    def begin(self, connection: Hashable) -> Request:
+        """Delay the connection's next close-ok or cancel-ok until the returned request ends or times out."""
+        self._pending[connection] = self._pending.get(connection, 0) + 1
+
+        def finish(*answer: object) -> None:
+            remaining = self._pending[connection] = self._pending[connection] - 1
+            if not remaining:
+                del self._pending[connection]
+                for done in self._waiting.pop(connection, ()):
+                    done()
+
+        request = self._requests.start(finish)
+        request.wait_for(CLUSTER)
+        return request
+
+    def wait(self, connection: Hashable, done: Callable[[], None]) -> None:
+        """Call ``done`` when the connection has no unfinished cleanup, which may be immediately."""
+        if connection in self._pending:
+            self._waiting.setdefault(connection, []).append(done)
+        else:
+            done()
+
+
+def _timeout_reason(dependency: Dependency, waited_s: float, *, is_cut_off: bool) -> str:
+    """Return why a request fails now, or an empty string if it may wait longer."""
+    name = dependency.name
+    if dependency.has_leader():
+        if waited_s >= LEADER_TIMEOUT_S:
+            return f"{name} has a leader, which has not answered for {LEADER_TIMEOUT_S:g} s; check the nodes' disks"
+    elif is_cut_off:
+        return f"{name} is unavailable: this node cannot reach a majority of the cluster; try another node"
+    elif waited_s >= NO_LEADER_TIMEOUT_S and dependency.needs_topology:
+        return (
+            f"{name} is unavailable: no majority has confirmed the topology for {NO_LEADER_TIMEOUT_S:g} s; "
+            "check the network and the nodes' disks"
+        )
+    elif waited_s >= NO_LEADER_TIMEOUT_S:
+        return f"{name} has had no leader for {NO_LEADER_TIMEOUT_S:g} s: a majority of its replicas is unreachable"
+    return ""
+
+
+def _failure(dependency: Dependency, reason: str, *, was_sent: bool) -> AmqpError:
+    if not was_sent:
+        return dependency.make_error(reason)
+    # First in the text, which AMQP truncates to 255 bytes.
+    error = dependency.make_error(f"the outcome is unknown: {reason}")
+    return OutcomeUnknownError(error.code, error.text)

@@ -1,0 +1,217 @@
+"""Implements ``core.amqp.port.Subscriptions``: attaches a node's consumers to their queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.connection import Connection
+from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.port import ReplyCallback
+from brokers.embedded.engine.core.client import Delivery
+from brokers.embedded.engine.core.metadata.equivalence import check_consumer
+from brokers.embedded.engine.core.metadata.handlers.names import (
+    check_not_stream,
+    get_readable_queue,
+    resolve_queue_name,
+)
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.stream import check_reader
+from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
+from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.requests import (
+    Dependency,
+    Request,
+    Requests,
+    crashed_error,
+    queue_dependency,
+)
+from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.lease import TopologyLease
+    from brokers.embedded.engine.node.cluster.isolation import Isolation
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+
+_ANY_QUEUE = Dependency("the queue", errors.not_found, lambda: False)
+
+
+class Subscriptions:
+    """Authorizes, starts and ends consumers and ``basic.get`` requests."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        lease: TopologyLease,
+        queues: Queues,
+        isolation: Isolation,
+        replies: Replies,
+        topology: TopologyRequests,
+        requests: Requests,
+        activity: ClientActivity,
+    ) -> None:
+        self._metadata = metadata
+        self._lease = lease
+        self._queues = queues
+        self._isolation = isolation
+        self._replies = replies
+        self._topology = topology
+        self._requests = requests
+        self._activity = activity
+        self._next_consumer = 0
+
+    def consume(
+        self, channel: Channel, consumer: Consumer, method: m.BasicConsume, done: ReplyCallback
+    ) -> None:
+        if method.queue == DIRECT_REPLY_TO:
+            self._replies.consume(channel, consumer)
+            done(m.BasicConsumeOk(consumer.tag))
+            return
+        request = self._requests.start(done, channel)
+        self._with_queue(
+            request, channel, method.queue, partial(self._consume, request, channel, consumer, method)
+        )
+
+    def _consume(
+        self, request: Request, channel: Channel, consumer: Consumer, method: m.BasicConsume
+    ) -> None:
+        context, done = self._topology.context(channel), request.finish
+        try:
+            info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
+            check_consumer(info, method.exclusive, consumer.arguments)
+            check_reader(info, consumer, self._queues.clock())
+            link = self._available_link(info)
+        except AmqpError as error:
+            done(error)
+            return
+
+        def on_attached(in_use: bool | None) -> None:
+            if in_use is None:
+                done(crashed_error(info) if link.crashed else errors.no_queue(info.name, info.vhost))
+            elif in_use:
+                done(errors.exclusive_use(info.name, info.vhost))
+            else:
+                self._activity.record("consumes", channel.connection, info)
+                done(m.BasicConsumeOk(consumer.tag))
+
+        request.wait_for(queue_dependency(info, link), lambda: link.consumers.release(consumer))
+        link.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
+
+    def get(self, channel: Channel, method: m.BasicGet, done: Callable[..., None]) -> None:
+        request = self._requests.start(done, channel)
+        self._with_queue(request, channel, method.queue, partial(self._get, request, channel, method))
+
+    def _get(self, request: Request, channel: Channel, method: m.BasicGet) -> None:
+        context, done = self._topology.context(channel), request.finish
+        try:
+            info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
+            check_not_stream(info, "basic.get")
+            link = self._available_link(info)
+        except AmqpError as error:
+            done(error)
+            return
+        holder = None if method.no_ack else link.consumers.holders.get(channel)
+        if holder is None:
+            holder = Consumer(channel, "", no_ack=method.no_ack, is_get_holder=True)
+            holder.queue, holder.handle = link, self._next_consumer_id()
+
+        def on_result(delivery: Delivery | None, ready: int) -> None:
+            if link.crashed:
+                done(crashed_error(info))
+                return
+            if delivery is not None and not method.no_ack:
+                link.consumers.hold(holder)
+            done(delivery, ready, holder)
+
+        request.wait_for(queue_dependency(info, link), lambda: link.consumers.cancel_get(holder))
+        link.consumers.get(holder, method.no_ack, request.step(on_result))
+
+    def cancel(self, consumer: Consumer) -> None:
+        if self._replies.is_reply_consumer(consumer):
+            self._replies.forget(consumer.channel)
+        else:
+            self._with_link(consumer, lambda link: link.consumers.cancel(consumer))
+            self._with_link(
+                consumer, lambda link: self._on_consumer_released(consumer.channel.connection, link)
+            )
+
+    def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
+        """Remove a closing channel's consumers from their queues."""
+        released: dict[QueueLink, bool] = {}
+
+        def release(link: QueueLink, consumer: Consumer) -> None:
+            link.consumers.release(consumer)
+            released[link] = released.get(link, False) or not consumer.is_get_holder
+
+        for consumer in consumers:
+            if consumer.handle is not None:
+                self._with_link(consumer, lambda link, consumer=consumer: release(link, consumer))
+        for link, consumed in released.items():
+            self._on_consumer_released(channel.connection, link, consumed)
+
+    def _on_consumer_released(self, connection: Connection, link: QueueLink, consumed: bool = True) -> None:
+        """Delay the connection's next close-ok or cancel-ok until the queue's leader has removed its consumer.
+
+        If the connection was the last consumer of an auto-delete queue, also wait for the deletion.
+        """
+        info = self._metadata.state.by_group.get(link.group)
+        if info is not None and consumed:
+            self._activity.record("left", connection, info)
+        if info is None or (link.leader is None and not info.auto_delete):
+            return
+        may_auto_delete = info.auto_delete and consumed
+        finish = self._topology.cleanups.begin(connection).finish
+
+        def answered(ready: int | None, consumers: int) -> None:
+            if may_auto_delete and ready is not None and not consumers:
+                # If the leader has closed the queue by now, this is answered only by the deletion. It keeps the
+                # queue for consumers on unreachable nodes.
+                link.requests.count_or_purge(False, finish)
+            else:
+                finish()
+
+        link.requests.count_or_purge(False, answered)
+
+    def _with_queue(
+        self, request: Request, channel: Channel, queue: str, proceed: Callable[[], None]
+    ) -> None:
+        """Call ``proceed`` when a consumer may use ``queue``.
+
+        A connected node loses its topology lease while the metadata cannot be committed. Known queues can still
+        be consumed. The permission that is checked here may then be outdated, so deliveries are held until the
+        metadata is current.
+        """
+        if not self._lease.is_valid() and self._isolation.is_in_contact():
+            vhost = self._metadata.state.vhosts.get(channel.connection.vhost)
+            if vhost is not None and queue in vhost.queues:
+                proceed()
+                return
+        self._topology.with_lease(request, _ANY_QUEUE, proceed)
+
+    def _available_link(self, info: QueueInfo) -> QueueLink:
+        """Return this node's session with a queue's leader.
+
+        Raise ``AmqpError`` 404 if no replica can serve the queue.
+        """
+        link = self._queues.link(info)
+        if link.crashed:
+            raise crashed_error(info)
+        return link
+
+    def _next_consumer_id(self) -> int:
+        self._next_consumer += 1
+        return self._next_consumer
+
+    def _with_link(self, consumer: Consumer, action: Callable[..., None]) -> None:
+        link = getattr(consumer, "queue", None)
+        if link is not None and self._queues.links.get(link.group) is link:
+            action(link)

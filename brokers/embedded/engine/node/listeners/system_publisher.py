@@ -1,0 +1,82 @@
+"""Publishes the broker's own messages to the firehose and event exchanges."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
+from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.core.routing.router import static_route
+from brokers.embedded.engine.core.session.link import QueueLink
+
+MAX_CACHED_ROUTES = 1024
+
+_log = logging.getLogger(__name__)
+
+
+class SystemPublisher:
+    """Publishes to one system exchange at most once, without confirms. It never blocks or fails a client.
+
+    ``description`` names the feature in the log. ``link(queue)`` returns this node's session with a queue's leader.
+    """
+
+    def __init__(
+        self, exchange: str, description: str, metadata: Metadata, link: Callable[[QueueInfo], QueueLink]
+    ) -> None:
+        self._exchange = exchange
+        self._description = description
+        self._metadata = metadata
+        self._link = link
+        self._generation = metadata.generation
+        self._routes: dict[tuple[str, str], tuple[QueueInfo, ...] | None] = {}
+        """Results of ``static_route`` by vhost and routing key, valid for ``_generation``."""
+        self._reported_vhosts: set[str] = set()
+
+    def has_bindings(self, vhost: str) -> bool:
+        virtual_host = self._metadata.state.vhosts.get(vhost)
+        return virtual_host is not None and bool(virtual_host.bindings_from(self._exchange))
+
+    def publish(self, vhost: str, key: str, messages: Iterable[tuple[bytes, bytes]]) -> None:
+        """Publish ``messages`` (header, body), which share one routing budget.
+
+        ``messages`` is not iterated if no binding can match ``key``.
+        """
+        if not self.has_bindings(vhost):
+            return
+        virtual_host, budget = self._metadata.state.vhosts[vhost], WorkBudget()
+        route = join_route(self._exchange, key)
+        try:
+            static_queues = self._static_route(virtual_host, key, budget)
+            for header, body in messages if static_queues != () else ():
+                queues = static_queues or find_queues(
+                    virtual_host, self._exchange, key, lazy_headers(header), budget=budget
+                )
+                for link in map(self._link, queues):
+                    # A stalled queue must not hold up clients or fill the memory.
+                    if not link.is_congested:
+                        link.publishes.add(None, 0, route, header, body)
+        except WorkLimitExceeded as error:
+            if vhost not in self._reported_vhosts:
+                self._reported_vhosts.add(vhost)
+                _log.warning(
+                    "%s of vhost '%s' drops messages that it cannot route: %s",
+                    *(self._description, vhost, error.text),
+                )
+
+    def _static_route(self, vhost: VHost, key: str, budget: WorkBudget) -> tuple[QueueInfo, ...] | None:
+        if self._generation != self._metadata.generation or len(self._routes) > MAX_CACHED_ROUTES:
+            self._generation = self._metadata.generation
+            self._routes.clear()
+        cache_key = vhost.name, key
+        if cache_key not in self._routes:
+            # The empty route remains if the budget is exceeded, so that the attempt is not repeated.
+            self._routes[cache_key] = ()
+            self._routes[cache_key] = static_route(vhost, self._exchange, key, budget)
+        return self._routes[cache_key]

@@ -1,0 +1,341 @@
+"""Implements ``core.amqp.port.Topology``: executes declarations, bindings, purges and deletions."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.connection import Connection
+from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.port import ReplyCallback
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.metadata.handlers import decide
+from brokers.embedded.engine.core.metadata.handlers.decision import Commit, Context, Decision, QueueRequest
+from brokers.embedded.engine.core.metadata.handlers.names import resolve_queue_name
+from brokers.embedded.engine.core.metadata.state_machine import Result
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
+from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
+from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
+from brokers.embedded.engine.node.listeners.counters import Counters
+from brokers.embedded.engine.node.listeners.direct_reply_to import Replies, is_reachable_from
+from brokers.embedded.engine.node.listeners.requests import (
+    CLUSTER,
+    Dependency,
+    PendingCleanups,
+    Request,
+    Requests,
+    crashed_error,
+    queue_dependency,
+)
+from brokers.environment import env
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+
+CLIENT_DELETE_GRACE_S = 1.0
+"""Time for which a queue's leader leaves the deletion to the client's node.
+
+That node commits the deletion anyway to answer its client, and it knows the user for the event.
+"""
+
+
+class TopologyRequests:
+    """Executes the topology changes of clients and operators against current metadata."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        service: MetadataService,
+        queues: Queues,
+        replies: Replies,
+        connections: Mapping[Connection, str],
+        requests: Requests,
+        counters: Counters,
+        activity: ClientActivity,
+    ) -> None:
+        self._metadata = cluster.metadata
+        self._me = cluster.local.me.id
+        self._loop = cluster.scheduler.loop
+        self._awake = cluster.scheduler.awake
+        self._live_nodes = cluster.directory.live_nodes
+        self._multi = multi = cluster.replication.multi
+        self._service = service
+        self._lease = lease = cluster.lease
+        self._queues = queues
+        self._replies = replies
+        self._connections = connections
+        self._requests = requests
+        self._counters = counters
+        self._activity = activity
+        self._cluster = CLUSTER._replace(
+            has_leader=lambda: lease.is_valid() and multi.leader_of(METADATA_GROUP) is not None
+        )
+        self.cleanups = PendingCleanups(requests)
+        self.default_queue_type = env.MQ_DEFAULT_QUEUE_TYPE
+        """The type of new queues that are declared without one, in vhosts that have no default."""
+        self._is_event_exchange_enabled = env.MQ_EVENT_EXCHANGE
+        self._owners: dict[str, Connection] = {}
+        """Connections that may own exclusive queues, by ID."""
+
+    def call(self, channel: Channel, method: m.Method, done: ReplyCallback) -> None:
+        if isinstance(method, m.QueueDeclare) and method.queue.startswith(DIRECT_REPLY_TO):
+            self._declare_reply_queue(channel, method, done)
+            return
+        context = self.context(channel)
+        if isinstance(method, m.QueueDeclare):
+            self._counters.declared += not method.passive
+            if method.exclusive:
+                self._owners[context.connection] = channel.connection
+        vhost = self._metadata.state.vhosts.get(context.vhost)
+        if vhost is not None and isinstance(method, m.QueueDeclare | m.QueueDelete | m.QueuePurge):
+            queue = vhost.queues.get(method.queue or context.last_queue)
+            done = self._activity.wrap_callback(channel.connection, method, queue, vhost.queues.get, done)
+        request = self._requests.start(done, channel, is_nowait=getattr(method, "nowait", False))
+        request.user = channel.connection.user
+        self._decide(request, context, method)
+
+    def administer(
+        self, vhost: str, method: m.Method, done: ReplyCallback, principal: str | None = None
+    ) -> Request:
+        """Execute an AMQP method with the permissions of the user ``principal``, or of an operator if None."""
+        request = self._requests.start(done)
+        request.user = principal or ""
+        self._counters.declared += isinstance(method, m.QueueDeclare) and not method.passive
+        context = Context(
+            vhost,
+            principal,
+            "",
+            self._me,
+            _new_name,
+            self._live_nodes,
+            "",
+            self.default_queue_type,
+            self._is_event_exchange_enabled,
+        )
+        self._decide(request, context, method)
+        return request
+
+    def submit(self, command: commands.Command, done: Callable[[Result | AmqpError], None]) -> Request:
+        """Commit a metadata command on behalf of an operator."""
+        request = self._requests.start(done)
+        self.with_lease(request, self._cluster, lambda: self._commit(request, command, request.finish))
+        return request
+
+    def await_lease(self, done: Callable[[AmqpError | None], None]) -> Request:
+        """Call ``done(None)`` when this node holds a topology lease, meaning that its metadata is current."""
+        request = self._requests.start(done)
+        self.with_lease(request, self._cluster, lambda: request.finish(None))
+        return request
+
+    def delete_closed(self, info: QueueInfo, reason: Reason) -> None:
+        """Delete a queue from the metadata after its leader on this node has stopped accepting operations."""
+
+        def delete() -> None:
+            if info.group in self._metadata.state.by_group:
+                command = commands.delete_queue(info.vhost, info.name, info.group, reason)
+                self._submit(command, lambda result: None)
+
+        if reason is Reason.DELETED:
+            self._loop.call_later(CLIENT_DELETE_GRACE_S, delete)
+        else:
+            delete()
+
+    def release_exclusive_queues(self, connection: Connection, connection_id: str) -> None:
+        """Delete the exclusive queues of a closed connection."""
+        if self._owners.pop(connection_id, None) is not None:
+            request = self.cleanups.begin(connection)
+            # Not withdrawn on a timeout: the queues must be deleted whenever that becomes possible.
+            self._submit(commands.delete_queues_of_connection(connection_id), request.finish)
+
+    def close_owner(self, queue: QueueInfo) -> None:
+        """Close the connection that owns an exclusive queue which the cluster deleted while this node was away."""
+        connection = self._owners.get(queue.exclusive or "")
+        if connection is not None:
+            connection.close_soon(
+                f"exclusive queue '{queue.name}' was deleted while this node was unreachable"
+            )
+
+    def context(self, channel: Channel) -> Context:
+        """Return the state that the names and permissions in a channel's method are resolved with."""
+        connection = channel.connection
+        return Context(
+            connection.vhost,
+            connection.principal,
+            self._connections.get(connection, ""),
+            self._me,
+            _new_name,
+            self._live_nodes,
+            channel.last_queue,
+            self.default_queue_type,
+            self._is_event_exchange_enabled,
+        )
+
+    def with_lease(self, request: Request, dependency: Dependency, proceed: Callable[[], None]) -> None:
+        """Call ``proceed`` when this node's metadata is known to be current. It usually is already."""
+        if self._lease.is_valid():
+            proceed()
+        else:
+            request.wait_for(dependency.awaiting_topology())
+            self._requests.defer(request, self._lease.is_valid, proceed)
+
+    def _declare_reply_queue(self, channel: Channel, method: m.QueueDeclare, done: ReplyCallback) -> None:
+        """Answer a declare of the direct reply-to pseudo-queue or of a reply address.
+
+        The pseudo-queue always exists. An address exists while its channel consumes replies.
+        """
+        missing = errors.no_queue(method.queue, channel.connection.vhost)
+        request = self._requests.start(done, channel)
+        request.wait_for(Dependency("the reply address", lambda reason: missing, lambda: False))
+
+        def reply(exists: bool) -> None:
+            request.finish(m.QueueDeclareOk(method.queue, 0, 1) if exists else missing)
+
+        if method.queue == DIRECT_REPLY_TO:
+            reply(True)
+        elif not is_reachable_from(method.queue, channel.connection.vhost):
+            reply(False)
+        else:
+            self._replies.exists(method.queue, reply)
+
+    def _decide(
+        self, request: Request, context: Context, method: m.Method, *, has_awaited_log: bool = False
+    ) -> None:
+        def can_decide() -> bool:
+            return self._lease.is_valid() and not depends_on_absent_node(
+                self._metadata.state, self._live_nodes(), context.vhost, method
+            )
+
+        retry = partial(self._decide, request, context, method)
+        is_current = can_decide()
+        decision = decide(self._metadata, context, method)
+        if is_current:
+            catch_up = partial(retry, has_awaited_log=True)
+            if not has_awaited_log and isinstance(method, m.QueueDelete) and _is_reply(decision):
+                # Another node may already have confirmed messages for a queue whose declaration is still on its
+                # way here. A command that matches no queue brings this node up to date.
+                barrier = commands.delete_queue(context.vhost, method.queue, METADATA_GROUP)
+                self._commit(request, barrier, lambda result: catch_up())
+            elif (
+                not has_awaited_log
+                and _reports_existence(method, decision)
+                and not (is_applied := self._log_applied_condition())()
+            ):
+                # An uncommitted entry may remove what this answer would report as existing. Its client may be gone.
+                request.wait_for(self._cluster)
+                self._requests.defer(request, is_applied, catch_up)
+            else:
+                self._execute(request, self._if_queue_is_open(context, method, decision), retry)
+            return
+        # The decision may be outdated. It only selects the error that a timeout is reported with.
+        dependency = self._cluster
+        if isinstance(decision, QueueRequest) and decision.required:
+            dependency = queue_dependency(decision.info)
+        request.wait_for(dependency.awaiting_topology())
+        self._requests.defer(request, can_decide, retry)
+
+    def _if_queue_is_open(self, context: Context, method: m.Method, decision: Decision) -> Decision:
+        """Make ``queue.bind`` wait for an answer from the queue's leader, which a queue being deleted never gives.
+
+        A delete with an unknown outcome may be in progress, and would later remove the new binding with the
+        queue.
+        """
+        if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
+            return decision
+        info = self._metadata.state.queue(context.vhost, resolve_queue_name(context, method.queue))
+        return QueueRequest(info, "count", lambda messages, consumers: decision)
+
+    def _log_applied_condition(self) -> Callable[[], bool]:
+        """Return a condition that is true once the entries now in the metadata log are applied or truncated."""
+        status = partial(self._multi.status, METADATA_GROUP)
+        last = status().last
+        return lambda: (current := status()).applied >= min(last, current.last)
+
+    def _execute(self, request: Request, decision: Decision, retry: Callable[[], None]) -> None:
+        """Execute the ``decision`` on an AMQP method: query a queue's leader, commit a command, or reply.
+
+        ``retry()`` starts over if the queue is deleted in the meantime.
+        """
+        if isinstance(decision, QueueRequest):
+            self._query_leader(request, decision, retry)
+        elif isinstance(decision, Commit):
+            then = decision.then
+            self._commit(
+                request, decision.command, lambda result: self._execute(request, then(result), retry)
+            )
+        elif isinstance(decision, AmqpError) or request.last_sent_at is not None:
+            request.finish(decision)
+        else:
+            request.wait_for(self._cluster)
+            self._lease.await_additions(partial(request.step(request.finish), decision))
+
+    def _commit(self, request: Request, command: commands.Command, then: Callable[[Result], None]) -> None:
+        def applied(result: Result) -> None:
+            request.mark_effective()
+            then(result)
+
+        serial = self._submit(commands.performed_by(command, request.user), request.step(applied))
+        request.wait_for(self._cluster, lambda: self._awake() if self._service.withdraw(serial) else None)
+
+    def _submit(self, command: commands.Command, done: Callable[[Result], None]) -> int:
+        """Submit a metadata command, and call ``done`` once no node can act on the previous metadata."""
+
+        def applied(result: Result) -> None:
+            self._counters.on_events(result.events)
+            self._lease.await_barrier(lambda: done(result), is_own_command=True)
+
+        return self._service.submit(command, applied, self._loop.time())
+
+    def _query_leader(self, request: Request, query: QueueRequest, retry: Callable[[], None]) -> None:
+        info = query.info
+        link = self._queues.link(info)
+        if link.leader is None and not query.required:
+            self._execute(request, query.then(0, 0), retry)
+            return
+
+        def answer(messages: int | None, consumers: int) -> None:
+            if link.crashed:
+                request.finish(crashed_error(info))
+            elif messages is None:
+                retry()
+            else:
+                if query.action != "count":
+                    request.mark_effective()
+                self._execute(request, query.then(messages, consumers), retry)
+
+        if link.crashed:
+            answer(0, 0)
+            return
+        if query.action == "close":
+            number = link.requests.close(query.if_unused, query.if_empty, request.step(answer))
+        else:
+            number = link.requests.count_or_purge(query.action == "purge", request.step(answer))
+        request.wait_for(
+            queue_dependency(info, link), lambda: self._awake() if link.requests.withdraw(number) else None
+        )
+
+
+def _new_name(prefix: str) -> str:
+    return f"{prefix}-{secrets.token_urlsafe(16)}"
+
+
+def _is_reply(decision: Decision) -> bool:
+    return not isinstance(decision, QueueRequest | Commit | AmqpError)
+
+
+def _reports_existence(method: m.Method, decision: Decision) -> bool:
+    """Return whether ``decision`` confirms a declare or bind from local metadata alone, without a Raft commit."""
+    is_creating = isinstance(method, m.QueueBind | m.ExchangeBind) or (
+        isinstance(method, m.QueueDeclare | m.ExchangeDeclare) and not method.passive
+    )
+    return is_creating and not isinstance(decision, Commit | AmqpError)

@@ -1,0 +1,45 @@
+"""The identity, configuration and credentials of this node."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.control.join_secret import JoinSecret
+from brokers.environment import env
+
+
+class LocalNode:
+    """Identifies this process within the cluster and holds its lifecycle state.
+
+    ``config`` is replaced when the membership changes, and ``me`` when the certificate is rotated. Read them from
+    here each time instead of storing them.
+    """
+
+    def __init__(self, config: ClusterConfig, me: NodeConfig, started: float) -> None:
+        self.config = config
+        self.me = me
+        self.boot = secrets.randbits(63) | 1
+        """A random ID that distinguishes this process from earlier processes of the same node."""
+        self.zone = env.MQ_ZONE
+        self.started = started
+        """Loop time at which the process started."""
+        self.cluster_name = env.MQ_CLUSTER_NAME or config.name
+        self.has_joined = False
+        """True once the node has registered and its metadata is current."""
+        self.ready = asyncio.Event()
+        """Set when the node accepts clients."""
+        self.draining = False
+        """True once the node has begun to shut down."""
+
+
+class Credentials:
+    """The secrets and certificates that this node accepts. A rotation updates them in place."""
+
+    def __init__(self, config: ClusterConfig) -> None:
+        self.links = config.links()
+        """The TLS certificates for links between machines, or None if the cluster is on one machine."""
+        self.secrets = config.secrets()
+        self.console_passwords = config.console_passwords()
+        self.join_secret = JoinSecret()

@@ -1,0 +1,306 @@
+"""Delayed exchanges: the leader of an exchange's internal queue releases its messages when they are due.
+
+Delayed messages are stored in a replicated queue (``topology.DELAY_QUEUE``). A message is due at its log
+timestamp plus ``x-delay``, so every leader computes the same time. A due message is routed by the exchange's
+bindings, published through this node's links, and settled when all target queues have committed it. A
+failover can therefore duplicate it but cannot lose it. A message that exceeds the routing budget stays in the
+exchange and is retried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from heapq import heappop, heappush, nsmallest
+
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.amqp.properties import decode_properties, decode_selected_headers
+from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.queue.entries import SettleOutcome, split_messages
+from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
+from brokers.embedded.engine.core.routing.delayed import DELAY_HEADER, parse_delay
+from brokers.embedded.engine.core.routing.router import BCC, sender_routes
+from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
+from brokers.embedded.engine.node.queues.forwarder import Forwarder
+from brokers.embedded.engine.node.queues.manager import Queues
+from brokers.embedded.engine.node.queues.replicas import QueueReplica
+
+MAX_SCHEDULE_SIZE = 200_000
+"""Maximum number of due times in memory per exchange. Later ones are read from the log again when needed."""
+MAX_SCHEDULED_PER_NODE = 400_000
+"""Full size of all schedules together. A due time takes about 130 bytes."""
+MIN_SCHEDULE_SIZE = 1000
+"""A smaller schedule would spend its time on rescanning the log."""
+MAX_IN_FLIGHT = 2_000
+"""Maximum number of released but uncommitted messages per exchange."""
+TIME_SLICE_S = 0.005
+"""Maximum time that one tick spends on all delayed exchanges together."""
+CONTINUE_DELAY_S = 0.005
+"""Delay before the next slice if work remains."""
+RETRY_DELAY_MS = 1_000
+"""Delay before a message that a target queue rejected is retried."""
+
+_log = logging.getLogger(__name__)
+
+
+class Schedule:
+    """A bounded priority queue of delayed messages (their queue positions) by due time. It retains the earliest.
+
+    When it has run empty, the messages that did not fit are found again by rescanning the log.
+    """
+
+    def __init__(self, limit: int = MAX_SCHEDULE_SIZE) -> None:
+        self._limit = limit
+        self._heap: list[tuple[int, int]] = []
+        self._horizon: tuple[int, int] | None = None
+        """The earliest (due, position) that was dropped. No item at or after it is retained."""
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    def add(self, due: int, position: int) -> None:
+        item = (due, position)
+        if self._horizon is not None and item >= self._horizon:
+            return
+        heappush(self._heap, item)
+        self.resize(self._limit)
+
+    def resize(self, limit: int) -> None:
+        """Set the maximum number of due times, and drop the later ones if there are more."""
+        self._limit = limit
+        if len(self._heap) > limit:
+            # In ascending order, so that the list is a heap again.
+            self._heap = nsmallest(max(1, limit // 2) + 1, self._heap)
+            self._horizon = self._heap.pop()
+
+    def pop_due(self, now: int) -> int | None:
+        """Remove and return the position of the next delayed message that is due, or None."""
+        if self._heap and self._heap[0][0] <= now:
+            return heappop(self._heap)[1]
+        return None
+
+    def due_range(self) -> tuple[int | None, int | None]:
+        """Return the earliest and the latest due time. Either is None if it is unknown or there is none."""
+        if not self._heap:
+            return None, None
+        return self._heap[0][0], max(self._heap)[0] if self._horizon is None else None
+
+    def needs_rescan(self, now: int) -> bool:
+        """Return whether the log must be rescanned, because a message that was not scheduled may be due."""
+        return self._horizon is not None and not self._heap and now >= self._horizon[0]
+
+
+class Releaser:
+    """Releases the messages of one delayed exchange while this node leads its internal queue."""
+
+    def __init__(
+        self,
+        replica: QueueReplica,
+        info: QueueInfo,
+        metadata: Metadata,
+        queues: Queues,
+        backoff: OverBudgetBackoff,
+    ) -> None:
+        self.leader = replica.leader
+        self._replica = replica
+        self._info = info
+        self._metadata = metadata
+        self._queues = queues
+        self._schedule = Schedule()
+        self._cursor = replica.state.settled.floor
+        self._in_flight: set[int] = set()
+        """The positions that were published but are not yet committed by all target queues."""
+        self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=True)
+        self._backoff = backoff
+        self._paused_until = 0
+
+    def turn(
+        self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
+    ) -> bool:
+        """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
+        if not self._queues.can_route() or not self._queues.confirm_leadership(self._replica):
+            return False
+        now = self._replica.clock()
+        if self._schedule.needs_rescan(now):
+            self._schedule = Schedule()
+            self._cursor = self._replica.state.settled.floor
+        self._schedule.resize(schedule_size)
+        while self._cursor < self._replica.state.next_position:
+            if clock() > deadline:
+                return True
+            self._scan()
+        while len(self._forwarder.in_flight) < MAX_IN_FLIGHT and now >= self._paused_until:
+            position = self._schedule.pop_due(now)
+            if position is None:
+                return False
+            if self.is_waiting(position):
+                try:
+                    self._release(position)
+                except WorkLimitExceeded as error:
+                    self._retain(position, now, error)
+            if clock() > deadline:
+                return True
+        return False
+
+    def is_waiting(self, position: int) -> bool:
+        """Return whether a delayed message is still waiting: it has not been published or discarded yet."""
+        return not (
+            position in self._in_flight
+            or position in self._replica.state.settled
+            or (self.leader is not None and position in self.leader.dispatcher.settling)
+        )
+
+    def release_now(self, positions: Iterable[int]) -> None:
+        """Make the waiting messages among ``positions`` due immediately."""
+        for position in filter(self.is_waiting, positions):
+            self._schedule.add(0, position)
+
+    def discard(self, positions: Iterable[int]) -> list[int]:
+        """Discard the messages among ``positions`` that are not in flight, and return their positions."""
+        waiting = sorted(filter(self.is_waiting, positions))
+        if self.leader is None or not (settled := self.leader.dispatcher.settle(None, to_runs(waiting))):
+            return []
+        self.leader.limits.pending_removals.append((SettleOutcome.PURGE, settled))
+        self._queues.schedule_leader(self._replica)
+        return [position for first, end in settled for position in range(first, end)]
+
+    def due_range(self) -> tuple[int | None, int | None]:
+        """Return the first and the last due time in milliseconds. Either is None if it is not known."""
+        return self._schedule.due_range()
+
+    def _scan(self) -> None:
+        """Schedule the messages of the next log entry."""
+        state = self._replica.state
+        first, end = state.settled.next_gap(self._cursor, state.next_position)
+        if first >= end:
+            self._cursor = state.next_position
+            return
+        entry, base, count = state.locate(first)
+        end = min(end, base + count)
+        messages = self._replica.read(entry)
+        ends, data = messages.slice(first - base, end - base)
+        for position, (_, header, _) in enumerate(split_messages(ends, data), first):
+            if position not in self._in_flight:
+                self._schedule.add(
+                    messages.stamp
+                    + parse_delay(decode_selected_headers(header, (DELAY_HEADER,)).get(DELAY_HEADER)),
+                    position,
+                )
+        self._cursor = end
+
+    def _release(self, position: int) -> None:
+        entry, base, _ = self._replica.state.locate(position)
+        route, header, body = self._replica.read(entry).message(position - base)
+        properties = decode_properties(header)
+        headers = dict(properties.headers or {})
+        extra_keys = sender_routes(headers)
+        headers[DELAY_HEADER] = -parse_delay(headers.get(DELAY_HEADER))
+        header = rewrite_header(
+            header, {DELAY_HEADER: encode_field(DELAY_HEADER, headers[DELAY_HEADER])}, frozenset({BCC})
+        )
+        _, key = split_route(route)
+        vhost = self._metadata.state.vhosts.get(self._info.vhost)
+        targets: tuple[QueueInfo, ...] = ()
+        if vhost is not None and self._info.name in vhost.exchanges:
+            message_headers = MessageHeaders(properties, headers)
+            targets = find_queues(vhost, self._info.name, key, lambda: message_headers, extra_keys)
+        self._in_flight.add(position)
+        self._forwarder.forward(
+            position, [self._queues.link(queue) for queue in targets], route, header, body
+        )
+
+    def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
+        if not self._paused_until:
+            _log.warning(
+                "cannot route a delayed message of exchange '%s' in vhost '%s'; it stays in the exchange: %s",
+                *(self._info.name, self._info.vhost, error.text),
+            )
+        self._paused_until = self._backoff.reserve(now)
+        # Later than every message that is due by the end of the pause, so that retries cannot starve them.
+        self._schedule.add(self._paused_until + OVER_BUDGET_RETRY_MS, position)
+
+    def _on_confirmed(self, positions: list[int]) -> None:
+        """Settle the messages that all target queues have committed."""
+        self._in_flight.difference_update(positions)
+        if self._replica.leader is self.leader and self.leader is not None:
+            with self._queues.fences.guard(self._replica.group):
+                self.leader.remove_forwarded(to_runs(sorted(positions)))
+            self._queues.schedule_leader(self._replica)
+
+    def _on_rejected(self, positions: list[int]) -> None:
+        """Schedule a retry for the messages that a full queue rejected."""
+        self._in_flight.difference_update(positions)
+        for position in positions:
+            self._schedule.add(self._replica.clock() + RETRY_DELAY_MS, position)
+
+
+class Delays:
+    """All delayed exchanges of the cluster, with a ``Releaser`` for each one that this node leads."""
+
+    def __init__(self, metadata: Metadata, queues: Queues, loop: asyncio.AbstractEventLoop) -> None:
+        self._metadata = metadata
+        self._queues = queues
+        self._loop = loop
+        self._releasers: dict[int, Releaser | None] = {}
+        self._continue_timer: asyncio.TimerHandle | None = None
+        self._backoff = OverBudgetBackoff()
+        self._max_scheduled = MAX_SCHEDULED_PER_NODE
+        queues.memory.add_cache(self._resize_schedules)
+
+    def _resize_schedules(self, fraction: float) -> None:
+        self._max_scheduled = int(MAX_SCHEDULED_PER_NODE * fraction)
+
+    def add(self, group: int) -> None:
+        """Register the internal queue of a delayed exchange."""
+        self._releasers.setdefault(group, None)
+
+    def remove(self, group: int) -> None:
+        self._releasers.pop(group, None)
+
+    def releaser(self, group: int) -> Releaser | None:
+        """Return the ``Releaser`` of the delayed exchange ``group``, or None unless this node leads it."""
+        leader, info = self._leader(group), self._metadata.state.by_group.get(group)
+        releaser = self._releasers.get(group)
+        if leader is None or info is None:
+            releaser = None
+        elif releaser is None or releaser.leader is not leader:
+            releaser = Releaser(
+                self._queues.replicas[group], info, self._metadata, self._queues, self._backoff
+            )
+        self._releasers[group] = releaser
+        return releaser
+
+    def tick(self) -> None:
+        """Release the due messages of the exchanges that this node leads. Called on every tick."""
+        has_more = False
+        deadline = self._loop.time() + TIME_SLICE_S
+        share = self._max_scheduled // max(1, len(self._releasers))
+        schedule_size = min(MAX_SCHEDULE_SIZE, max(MIN_SCHEDULE_SIZE, share))
+        for group in list(self._releasers):
+            if (releaser := self.releaser(group)) is None:
+                continue
+            with self._queues.fences.guard(group):
+                has_more = releaser.turn(self._loop.time, deadline, schedule_size) or has_more
+            if self._loop.time() > deadline:
+                # Move it to the end, so that the other exchanges go first next time.
+                self._releasers[group] = self._releasers.pop(group)
+                has_more = True
+                break
+        if has_more and self._continue_timer is None:
+            self._continue_timer = self._loop.call_later(CONTINUE_DELAY_S, self._continue)
+
+    def _continue(self) -> None:
+        self._continue_timer = None
+        self.tick()
+
+    def _leader(self, group: int) -> QueueLeader | None:
+        replica = self._queues.replicas.get(group)
+        return replica.leader if replica is not None else None

@@ -1,0 +1,116 @@
+"""Applies the creation, reconfiguration and deletion of queues to the components of this node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from brokers.embedded.engine.core.metadata import events
+from brokers.embedded.engine.core.metadata.policies import effective_policy, merge_policies
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.queue.settings import resolve_settings
+from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.node.cluster.membership import Memberships
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
+from brokers.embedded.engine.node.queues.delays import Delays
+from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
+from brokers.embedded.engine.node.scheduler import Phase
+
+
+class QueueLifecycle:
+    """Reacts to metadata events about queues, and to queues that close or fail. Implements ``QueueObserver``."""
+
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
+        replica_store: ReplicaStore,
+        delays: Delays,
+        dead_letters: DeadLettering,
+        memberships: Memberships,
+    ) -> None:
+        self._metadata = cluster.metadata
+        self._local = cluster.local
+        self._scheduler = cluster.scheduler
+        self._directory = cluster.directory
+        self._replication = cluster.replication
+        self._queues = messaging.queues
+        self._replica_store = replica_store
+        self._delays = delays
+        self._dead_letters = dead_letters
+        self._memberships = memberships
+        self._broker = messaging.broker
+        self._sockets = messaging.sockets
+        cluster.scheduler.on_tick(Phase.QUEUES, self.close_crashed)
+
+    def queue_created(self, info: QueueInfo) -> None:
+        if info.type == DELAY_QUEUE:
+            self._delays.add(info.group)
+        self._configure(info)
+        self._queues.announce(info)
+        if info.home == self._local.me.id:
+            self._queues.add_transient(info)
+        elif self._local.me.id in info.replicas and info.group not in self._queues.replicas:
+            self._replica_store.create_replica(info, self._memberships.initial_membership(info))
+            if info.replicas[0] == self._local.me.id:
+                self._replication.multi.campaign(info.group, self._scheduler.now())
+
+    def queue_deleted(self, info: QueueInfo, reason: events.Reason) -> None:
+        self._delays.remove(info.group)
+        self._dead_letters.forget(info.group)
+        self._sockets.cancel_consumers(self._queues.remove(info, reason))
+        self._replication.remove_group(info.group)
+
+    def reconfigure(self, groups: Iterable[int]) -> None:
+        """Apply the current policies and cluster format to queues, in time slices. Each waits for its turn."""
+        for group in groups:
+            self._queues.invalidate_settings(group)
+            self._broker.slice.run(partial(self._reconfigure, group))
+
+    def _reconfigure(self, group: int) -> None:
+        info = self._metadata.state.by_group.get(group)
+        if info is not None:
+            with self._queues.fences.guard(group):
+                self._configure(info)
+
+    def _configure(self, info: QueueInfo) -> None:
+        """Apply the settings that result from the queue's arguments and its policies."""
+        vhost = self._metadata.state.vhosts.get(info.vhost)
+        policy, operator = effective_policy(vhost, info) if vhost is not None else (None, None)
+        names = [applied.name if applied is not None else None for applied in (policy, operator)]
+        settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
+        self._queues.configure(info.group, settings, (names[0], names[1]))
+
+    def close_crashed(self) -> None:
+        """Cancel the consumers and fail the requests of queues that no replica can serve."""
+        for group in self._queues.fences.groups:
+            info, link = self._metadata.state.by_group.get(group), self._queues.links.get(group)
+            if info is None or link is None or link.crashed:
+                continue
+            if self._queues.fences.is_unavailable(info, self._directory.live_nodes()):
+                self._sockets.cancel_consumers(link.on_queue_closed(crashed=True))
+
+    def on_dead_letters(self, leader: QueueLeader) -> None:
+        """Publish the dead letters of a queue that this node leads."""
+        self._dead_letters.send(leader)
+
+    def on_link_lost(self, group: int) -> None:
+        """Disconnect the vhost's local clients, because an error has corrupted a queue's consumer state."""
+        info = self._metadata.state.by_group.get(group)
+        if info is not None:
+            self._broker.disconnect(
+                lambda c: c.vhost == info.vhost, "internal error in this node; see its log"
+            )
+
+    def on_last_consumer_gone(self, group: int) -> None:
+        """Start deleting an auto-delete queue that has lost its last consumer."""
+        info = self._metadata.state.by_group.get(group)
+        if info is not None and info.auto_delete:
+            self._queues.close(group, events.Reason.UNUSED)
+
+    def on_closed(self, group: int, reason: events.Reason) -> None:
+        """Delete a queue from the metadata after its leader on this node has stopped accepting operations."""
+        info = self._metadata.state.by_group.get(group)
+        if info is not None:
+            self._broker.topology.delete_closed(info, reason)

@@ -1,0 +1,235 @@
+"""Publish targets (``client.Target``), which connections cache per exchange and routing key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
+from brokers.embedded.engine.core.client import ClientChannel, Publisher, Target
+from brokers.embedded.engine.core.messages.sampling import Sampler
+from brokers.embedded.engine.core.routing.traffic import Flow
+from brokers.embedded.engine.core.session.link import QueueLink
+
+REFERENCE_BYTES = 8
+"""The memory that a target needs for each of its queues."""
+
+Admit = Callable[[ClientChannel, QueueLink], bool]
+"""Applies back-pressure for a congested link. Returns False if it has closed the connection instead."""
+
+
+class QueueTarget:
+    """Publishes to one queue."""
+
+    __slots__ = ("_admit", "_exchange", "_flow", "_link")
+
+    def __init__(self, link: QueueLink, admit: Admit, flow: Flow) -> None:
+        self._flow = flow
+        self._exchange = flow.exchange
+        self._link = link
+        self._admit = admit
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        self._flow.published += 1
+        self._exchange.routed += 1
+        link = self._link
+        if not link.is_congested or self._admit(channel, link):
+            link.publishes.add(channel if tag else None, tag, route, header, body)
+
+
+class NoTarget:
+    """The target of unroutable messages. Mandatory ones are returned, and all are confirmed."""
+
+    __slots__ = ("_flow",)
+
+    def __init__(self, flow: Flow) -> None:
+        self._flow = flow
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        counts, flow = channel.connection.counts, self._flow
+        flow.published += 1
+        if mandatory:
+            flow.exchange.returned += 1
+            counts.returned += 1
+            channel.returned(route, header, body)
+        else:
+            flow.exchange.dropped += 1
+            counts.unroutable += 1
+        if tag:
+            channel.on_acked(tag, tag)
+
+
+class Gather:
+    """Combines the confirms of several queues for one publisher.
+
+    A message is confirmed when all queues have committed it, and rejected when all have answered and at least
+    one rejected it. A queue that is deleted in the meantime is ignored, unless no queue has the message: a
+    publisher should not resend to all other queues because one subscriber left.
+    """
+
+    __slots__ = ("_outstanding", "_refused", "publisher")
+
+    def __init__(self, sink: Publisher) -> None:
+        self.publisher = sink
+        self._outstanding: dict[int, int] = {}
+        """The number of queues that have yet to answer, by confirm tag.
+
+        It is negative while no queue has the message.
+        """
+        self._refused: set[int] = set()
+
+    def expect(self, tag: int, queues: int) -> None:
+        """Expect an ack or nack for the publish ``tag`` from this many ``queues``."""
+        self._outstanding[tag] = -queues
+
+    def on_acked(self, first: int, last: int) -> None:
+        """Record that one queue has committed the tags ``first`` to ``last``."""
+        outstanding = self._outstanding
+        run_start = first
+        for tag in range(first, last + 1):
+            remaining = abs(outstanding[tag]) - 1
+            if not remaining and tag not in self._refused:
+                del outstanding[tag]
+                continue
+            if run_start < tag:
+                self.publisher.on_acked(run_start, tag - 1)
+            run_start = tag + 1
+            if remaining:
+                outstanding[tag] = remaining
+            else:
+                self._reject(tag)
+        if run_start <= last:
+            self.publisher.on_acked(run_start, last)
+
+    def on_nacked(self, first: int, last: int) -> None:
+        """Record that one queue has rejected the tags ``first`` to ``last``."""
+        self._refused.update(range(first, last + 1))
+        self.missed(first, last)
+
+    def missed(self, first: int, last: int) -> None:
+        """Record that one queue was deleted before it committed the publishes ``first`` to ``last``."""
+        for tag in range(first, last + 1):
+            remaining = self._outstanding[tag]
+            if abs(remaining) > 1:
+                self._outstanding[tag] = remaining - 1 if remaining > 0 else remaining + 1
+            elif remaining < 0 or tag in self._refused:
+                self._reject(tag)
+            else:
+                del self._outstanding[tag]
+                self.publisher.on_acked(tag, tag)
+
+    def _reject(self, tag: int) -> None:
+        del self._outstanding[tag]
+        self._refused.discard(tag)
+        self.publisher.on_nacked(tag, tag)
+
+
+class FanoutTarget:
+    """Publishes to several queues."""
+
+    __slots__ = ("_admit", "_flow", "_gather", "_links")
+
+    def __init__(
+        self,
+        links: tuple[QueueLink, ...],
+        gather: Callable[[ClientChannel], Gather],
+        admit: Admit,
+        flow: Flow,
+    ) -> None:
+        self._flow = flow
+        self._admit = admit
+        self._links = links
+        self._gather = gather
+
+    @property
+    def queue_count(self) -> int:
+        return len(self._links)
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        flow = self._flow
+        flow.published += 1
+        flow.exchange.routed += 1
+        flow.exchange.extra_copies += len(self._links) - 1
+        sink = None
+        if tag:
+            sink = self._gather(channel)
+            sink.expect(tag, len(self._links))
+        for link in self._links:
+            if link.is_congested and not self._admit(channel, link):
+                return
+            link.publishes.add(sink, tag, route, header, body)
+
+
+class ComputedTarget:
+    """Routes each message separately, for exchanges whose routing depends on the headers."""
+
+    __slots__ = ("_find",)
+
+    def __init__(self, find: Callable[[bytes], Target]) -> None:
+        self._find = find
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        self.find(header).publish(channel, tag, route, header, body, mandatory)
+
+    def find(self, header: bytes) -> Target:
+        """Route the message with this content header."""
+        try:
+            return self._find(header)
+        except AmqpError as exc:
+            raise exc.during(*PUBLISH_IDS) from None
+
+
+class SampledTarget:
+    """Offers each message to live tails, and passes it on to another target."""
+
+    __slots__ = ("_samplers", "target")
+
+    def __init__(self, target: Target, samplers: Sequence[Sampler]) -> None:
+        self.target = target
+        self._samplers = samplers
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        for sampler in self._samplers:
+            sampler.offer(route, header, body)
+        self.target.publish(channel, tag, route, header, body, mandatory)
+
+
+class RewritingTarget:
+    """Publishes one message with a replaced content header."""
+
+    __slots__ = ("_header", "_target")
+
+    def __init__(self, target: Target, header: bytes) -> None:
+        self._target = target
+        self._header = header
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        self._target.publish(channel, tag, route, self._header, body, mandatory)
+
+    def pin(self) -> tuple[Target, int]:
+        """Return ``pin_target`` for the message with the replaced header."""
+        target, size = pin_target(self._target, self._header)
+        return RewritingTarget(target, self._header), size + len(self._header)
+
+
+def pin_target(target: Target, header: bytes) -> tuple[Target, int]:
+    """Complete the routing of one message. See ``port.Router.pin``."""
+    if isinstance(target, RewritingTarget):
+        return target.pin()
+    if isinstance(target, ComputedTarget):
+        target = target.find(header)
+    if isinstance(target, SampledTarget):
+        return target, pin_target(target.target, header)[1]
+    return target, REFERENCE_BYTES * target.queue_count if isinstance(target, FanoutTarget) else 0

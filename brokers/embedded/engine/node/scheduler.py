@@ -1,0 +1,179 @@
+"""Runs the work of a node's components: in turns when there is any, on ticks, and at deadlines.
+
+A component registers its own work here, so the node's loop has no list of components. See decision 0117.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Final, Generic, TypeVar
+
+from brokers.embedded.engine.node.clocks import RunningTime
+
+TICK_S: Final = 0.02
+SLOW_CHECK_INTERVAL_S: Final = 0.5
+
+_log = logging.getLogger(__name__)
+
+Item = TypeVar("Item")
+
+
+class Phase(Enum):
+    """The parts of a tick, in the order in which they run. Within a phase, work runs in order of registration."""
+
+    CONSOLE_FENCE = auto()
+    """Withdraws the calls of a replaced console, before a later phase could let them proceed."""
+    LEASE = auto()
+    """Renews the topology lease, on which the decisions of the later phases depend."""
+    BACKPRESSURE = auto()
+    """Finds the stalled queues, whose backlog the node-wide throttle must leave out."""
+    THROTTLE = auto()
+    """Blocks and unblocks publishers."""
+    RAFT = auto()
+    """Detects silent peers and stalls, so that a leader in doubt is known before its queue runs."""
+    QUEUES = auto()
+    REQUESTS = auto()
+    """Resends and times out requests, so that a client gets an error before it is disconnected."""
+    ISOLATION = auto()
+    """Disconnects the clients of an isolated node, and declares other nodes lost."""
+    MAINTENANCE = auto()
+    """Takes snapshots and repairs the log. It can take a whole time slice, so it follows the urgent work."""
+    SLOW_CHECKS = auto()
+    """Work that is too expensive for every tick. This phase runs only every ``SLOW_CHECK_INTERVAL_S``."""
+    CLIENTS = auto()
+    """Checks the heartbeats and timeouts of connections."""
+
+
+class Scheduler:
+    """Runs the ticks, and coalesces any number of ``wake`` calls into one call of ``turn``."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, turn: Callable[[], None]) -> None:
+        self.loop = loop
+        self.awake = RunningTime(loop.time())
+        self.failed: asyncio.Future[Exception] = loop.create_future()
+        """Resolves with the first fatal error."""
+        self.is_scheduled = False
+        """True from ``wake`` until the requested turn calls ``end_turn``."""
+        self.tick_delay = 0.0
+        """The seconds by which the latest tick was late."""
+        self.longest_turn = 0.0
+        """The longest event loop stall, in seconds, caused by the node's own work. Reset by each usage report."""
+        self._turn = turn
+        self._work_sources: list[Callable[[], object]] = []
+        self._tick_work: dict[Phase, list[Callable[[], None]]] = {phase: [] for phase in Phase}
+        self._last_slow_check_at = loop.time()
+
+    def now(self) -> float:
+        """Return the loop's monotonic time in seconds."""
+        return self.loop.time()
+
+    # -- turns ----------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Schedule a turn, unless one is pending or running."""
+        if not self.is_scheduled:
+            self.is_scheduled = True
+            self.loop.call_soon(self._turn)
+
+    def add_work_source(self, has_work: Callable[[], object]) -> None:
+        """Follow each turn with another one while ``has_work()`` is true.
+
+        ``wake`` has no effect during a turn, because that turn usually does the new work too.
+        """
+        self._work_sources.append(has_work)
+
+    def end_turn(self) -> None:
+        """Schedule the next turn if this one has left any work."""
+        self.is_scheduled = False
+        for has_work in self._work_sources:
+            if has_work():
+                self.wake()
+                return
+
+    # -- ticks ----------------------------------------------------------------------------------------
+
+    def on_tick(self, phase: Phase, *callbacks: Callable[[], None]) -> None:
+        """Call ``callbacks`` in order in ``phase`` of each tick. A turn follows each tick."""
+        self._tick_work[phase] += callbacks
+
+    async def run_ticks(self) -> None:
+        """Tick until canceled, and measure how long the event loop stalls."""
+        now, cpu_time = self.now(), time.thread_time()
+        while True:
+            await asyncio.sleep(TICK_S)
+            previous, now = now, self.now()
+            previous_cpu_time, cpu_time = cpu_time, time.thread_time()
+            self.tick_delay = now - previous - TICK_S
+            self.longest_turn = max(self.longest_turn, min(self.tick_delay, cpu_time - previous_cpu_time))
+            self.tick(now)
+
+    def tick(self, now: float) -> None:
+        """Run the work of one tick at the loop time ``now``."""
+        self.awake.tick(now)
+        for phase, callbacks in self._tick_work.items():
+            if phase is Phase.SLOW_CHECKS:
+                if now - self._last_slow_check_at < SLOW_CHECK_INTERVAL_S:
+                    continue
+                self._last_slow_check_at = now
+            for callback in callbacks:
+                callback()
+        self.wake()
+
+    # -- fatal errors ---------------------------------------------------------------------------------
+
+    def fail(self, error: BaseException) -> None:
+        """Report a fatal error. The process exits, and the other nodes take over."""
+        _log.critical("fatal error, stopping the node: %r", error, exc_info=error)
+        if not self.failed.done():
+            self.failed.set_result(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+
+    def fail_on_error(self, task: asyncio.Task[None]) -> None:
+        """Stop the node if the finished ``task`` raised an exception. Use it as the task's done callback."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.fail(error)
+
+
+class RecurringCheck(Generic[Item]):
+    """Calls ``check`` for each of many items, ``interval_s`` after the item was added or last checked.
+
+    ``check`` returns its cost, at least 1. A tick visits only items that are due, earliest first, until it has
+    spent ``max_cost_per_tick``.
+    """
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        phase: Phase,
+        check: Callable[[Item], int],
+        interval_s: float,
+        max_cost_per_tick: int,
+    ) -> None:
+        self._awake = scheduler.awake
+        self._check = check
+        self._interval_s = interval_s
+        self._max_cost_per_tick = max_cost_per_tick
+        self._deadlines: OrderedDict[Item, float] = OrderedDict()
+        """In ascending order without sorting, because all items have the same interval."""
+        scheduler.on_tick(phase, self._run_due)
+
+    def add(self, item: Item) -> None:
+        """Set the deadline of ``item`` to one interval from now."""
+        self._deadlines[item] = self._awake() + self._interval_s
+        self._deadlines.move_to_end(item)
+
+    def discard(self, item: Item) -> None:
+        self._deadlines.pop(item, None)
+
+    def _run_due(self) -> None:
+        now, cost = self._awake(), 0
+        while self._deadlines and cost < self._max_cost_per_tick:
+            item = next(iter(self._deadlines))
+            if self._deadlines[item] > now:
+                return
+            self.add(item)  # Before the check, which may discard it.
+            cost += self._check(item)

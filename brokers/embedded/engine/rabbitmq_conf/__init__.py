@@ -1,0 +1,147 @@
+"""Translates RabbitMQ's configuration files and environment variables to ``MQ_`` variables.
+
+Every entry point calls ``apply`` once, and all other code reads only the ``MQ_`` variables. ``sources`` finds and
+merges the files, and the tables in ``supported`` and ``unsupported`` decide what each key does. See
+docs/rabbitmq-conf.md.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, MutableMapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS
+from brokers.embedded.engine.rabbitmq_conf import image_defaults
+from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, existing_path
+from brokers.embedded.engine.rabbitmq_conf.sources import Sources, read_sources
+from brokers.embedded.engine.rabbitmq_conf.supported import RULES
+from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
+from brokers.embedded.engine.rabbitmq_conf.unsupported import UNSUPPORTED
+from brokers.environment import Environment
+
+APPLIED: Final = "MQ_CONFIG_APPLIED"
+_PROMETHEUS_PORT: Final = "MQ_PROMETHEUS_PORT"
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """The value of a variable, and the entries that it was derived from."""
+
+    value: str
+    entries: tuple[Entry, ...]
+
+
+@dataclass(slots=True)
+class Configuration:
+    """The result of reading all sources. The broker must not start if there are ``errors``."""
+
+    files: list[Path] = field(default_factory=list)
+    settings: dict[str, Setting] = field(default_factory=dict)
+    """The derived variables, without those that the environment sets itself."""
+    warnings: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+
+
+def load(environment: Mapping[str, str], home: Path) -> Configuration:
+    """Read and translate all sources. ``home`` is the default directory of the files."""
+    try:
+        sources = read_sources(environment, home)
+    except ConfigError as error:
+        return Configuration(errors=[str(error)])
+    env = Environment(environment)
+    if env.MQ_CONTAINER:
+        sources.entries = image_defaults.add_default_entries(sources.entries, env)
+    configuration = Configuration(sources.files)
+    context = Context(sources.entries | {plugin.key: plugin for plugin in sources.plugins}, env)
+    for rule in RULES:
+        try:
+            if setting := _resolve(rule, context):
+                configuration.settings[rule.variable] = setting
+        except ConfigError as error:
+            if str(error) not in configuration.errors:
+                configuration.errors.append(str(error))
+    if _disables_prometheus(sources) and not (
+        env.text(_PROMETHEUS_PORT) or _PROMETHEUS_PORT in configuration.settings
+    ):
+        # The port requires no authentication, so it must stay closed where RabbitMQ would not open it.
+        origin = Entry("enabled_plugins", "", str(sources.plugins_file), home)
+        configuration.settings[_PROMETHEUS_PORT] = Setting("0", (origin,))
+    if env.MQ_CONTAINER:
+        derived = {name: setting.value for name, setting in configuration.settings.items()}
+        for name, value in image_defaults.default_variables(env, derived).items():
+            configuration.settings[name] = Setting(value, (Entry(name, value, image_defaults.ORIGIN, home),))
+    supported = set(context.find(*(key for rule in RULES for key in rule.keys)))
+    for entry in sources.entries.values():
+        if entry not in supported and (problem := _check_unsupported(entry, context)):
+            configuration.errors.append(problem)
+    configuration.warnings = [
+        *context.warnings.values(),
+        *(
+            f"the plugin {plugin} is not available"
+            for plugin in sources.plugins
+            if plugin.key not in BUILT_IN_PLUGINS
+        ),
+        *(f"{path} is ignored: set its variables in the environment" for path in sources.unread_files),
+    ]
+    return configuration
+
+
+def apply(home: Path, environment: MutableMapping[str, str] = os.environ) -> Configuration:
+    """Add the derived variables to ``environment``, unless this process or its parent has already done so.
+
+    If there are errors, nothing is added, so a node that is started from this process finds the same errors.
+    """
+    if Environment(environment).MQ_CONFIG_APPLIED is not None:
+        return Configuration()
+    configuration = load(environment, home)
+    if not configuration.errors and (configuration.settings or configuration.warnings):
+        environment.update({name: setting.value for name, setting in configuration.settings.items()})
+        environment[APPLIED] = ",".join(configuration.settings)
+    return configuration
+
+
+def undo(environment: MutableMapping[str, str]) -> None:
+    """Remove the variables that ``apply`` has added."""
+    for name in environment.pop(APPLIED, "").split(","):
+        environment.pop(name, None)
+
+
+def _disables_prometheus(sources: Sources) -> bool:
+    return sources.plugins_file is not None and not any(
+        plugin.key.endswith("_prometheus") for plugin in sources.plugins
+    )
+
+
+def _resolve(rule: Rule, context: Context) -> Setting | None:
+    entries = context.find(*rule.keys)
+    if not entries:
+        return None
+    if rule.condition is not None and not rule.condition.is_met(context):
+        for entry in entries:
+            context.warn(entry, f"has no effect without {rule.condition.description}")
+        return None
+    override = context.env.text(rule.variable)
+    # An overridden path is not checked, because its file may exist only on other machines.
+    is_overridden = bool(override) and rule.resolve is existing_path
+    value = entries[0].value if is_overridden else rule.resolve(entries, context)
+    if override and value not in (None, override):
+        context.warn(entries[0], f"is overridden by {rule.variable}")
+    return None if override or value is None else Setting(value, tuple(entries))
+
+
+def _check_unsupported(entry: Entry, context: Context) -> str | None:
+    """Warn about an unsupported key, or return an error message if it must not be ignored."""
+    row = next(row for row in UNSUPPORTED if row.applies_to(entry))
+    if entry.value in row.accepted:
+        return None
+    if row.is_fatal:
+        return (
+            f"{entry} is not supported, and ignoring it would weaken security or durability: {row.reason}. "
+            "Remove it to start without it."
+        )
+    context.warn(entry, f"is not supported and is ignored: {row.reason}")
+    return None

@@ -1,0 +1,154 @@
+"""The types that the tables in ``supported`` and ``unsupported`` are made of, and their common resolvers."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.rabbitmq_conf import syntax
+from brokers.embedded.engine.rabbitmq_conf.syntax import Converter, Entry
+from brokers.environment import Environment
+
+
+@dataclass(slots=True)
+class Context:
+    """All entries and the environment, for the rules that depend on other settings."""
+
+    entries: Mapping[str, Entry]
+    env: Environment
+    warnings: dict[str, str] = field(default_factory=dict)
+    """By key, so that no key gets more than one warning."""
+
+    def find(self, *patterns: str) -> list[Entry]:
+        """Return the entries whose keys match, in the order of ``patterns``. ``*`` matches any text."""
+        return [e for pattern in patterns for key, e in self.entries.items() if fnmatchcase(key, pattern)]
+
+    def value(self, key: str) -> str:
+        return self.entries[key].value if key in self.entries else ""
+
+    def warn(self, entry: Entry, text: str) -> None:
+        self.warnings.setdefault(entry.key, f"{entry} {text}")
+
+
+Resolver = Callable[[Sequence[Entry], Context], str | None]
+"""Computes a variable from the entries of its keys. Returns None to leave it unset, or raises ``ConfigError``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """A setting without which some keys have no effect, in RabbitMQ too."""
+
+    description: str
+    is_met: Callable[[Context], bool]
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """Derives one variable from RabbitMQ's ``keys``, which are listed from the highest precedence down."""
+
+    variable: str
+    keys: tuple[str, ...]
+    resolve: Resolver
+    condition: Condition | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Unsupported:
+    """Keys that are not supported. ``reason`` says what the broker does instead."""
+
+    keys: tuple[str, ...]
+    reason: str
+    is_fatal: bool = False
+    """True if ignoring the key would weaken security or durability."""
+    accepted: tuple[str, ...] = ()
+    """The values that ask for the broker's actual behavior, and therefore need no warning."""
+    only_if: str = ""
+    """A regular expression that the value must contain for this row to apply."""
+
+    def applies_to(self, entry: Entry) -> bool:
+        has_key = any(fnmatchcase(entry.key, key) for key in self.keys)
+        return has_key and re.search(self.only_if, entry.value) is not None
+
+
+def convert(entry: Entry, converter: Converter) -> str:
+    """Return the entry's converted value. Raise ``ConfigError`` if it is invalid."""
+    try:
+        return converter(entry.value)
+    except ValueError as error:
+        raise ConfigError(f"{entry} must be {error}, not {entry.value!r}") from None
+
+
+def first(converter: Converter = syntax.text) -> Resolver:
+    """Use the entry with the highest precedence. The others are only validated."""
+
+    def resolve(entries: Sequence[Entry], context: Context) -> str:
+        value, *_ = (convert(entry, converter) for entry in entries)
+        return value
+
+    return resolve
+
+
+def limited(low: int, high: int, unit: str, *, is_zero_unlimited: bool = False) -> Resolver:
+    """Use a whole number. Lower one that is above ``high``, with a warning."""
+
+    def resolve(entries: Sequence[Entry], context: Context) -> str:
+        entry = entries[0]
+        number = int(convert(entry, syntax.size if unit == "bytes" else syntax.integer))
+        if number > high or (number == 0 and is_zero_unlimited):
+            context.warn(
+                entry, f"is {number}, but this broker supports at most {high} {unit} and uses that limit"
+            )
+            return str(high)
+        if number < low:
+            raise ConfigError(f"{entry} must be at least {low}, not {number}")
+        return str(number)
+
+    return resolve
+
+
+def secret(entries: Sequence[Entry], context: Context) -> str:
+    """Use a password, without quoting it in an error."""
+    entry = entries[0]
+    if entry.value.startswith(("encrypted:", "('encrypted',")):
+        raise ConfigError(f"{entry} is encrypted, which is not supported; use $(NAME) to read a variable")
+    if not entry.value or "\0" in entry.value:
+        raise ConfigError(f"{entry} is empty or contains a NUL character; set a password")
+    return entry.value
+
+
+def existing_path(entries: Sequence[Entry], context: Context) -> str:
+    """Use a path. A relative one starts at the directory of the file that contains it."""
+    entry = entries[0]
+    path = entry.directory / convert(entry, syntax.text)
+    if not os.access(path, os.R_OK):
+        raise ConfigError(f"{entry} is {path}, which does not exist or is not readable; correct the path")
+    return str(path)
+
+
+def join(values: Iterable[str]) -> str:
+    return ",".join(dict.fromkeys(values))
+
+
+def all_values(converter: Converter = syntax.text) -> Resolver:
+    """List the values of numbered keys, such as ``auth_mechanisms.1``, in the order of their numbers."""
+
+    def resolve(entries: Sequence[Entry], context: Context) -> str:
+        return join(convert(entry, converter) for entry in sorted(entries, key=lambda e: (len(e.key), e.key)))
+
+    return resolve
+
+
+def enabled_names(entries: Sequence[Entry], context: Context) -> str:
+    """List the names in keys of the form ``group.NAME = true``. ``group = none`` empties the list."""
+    names = []
+    for entry in entries:
+        name = entry.key.partition(".")[2]
+        if not name:
+            return convert(entry, syntax.choice("none"))
+        if convert(entry, syntax.boolean) == "yes":
+            names.append(name)
+    return join(names) or "none"

@@ -1,0 +1,121 @@
+"""Finds RabbitMQ's configuration files and environment variables, and merges them into one set of entries."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.rabbitmq_conf import erlang_terms, syntax
+from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
+from brokers.environment import Environment
+
+ENVIRONMENT_KEYS: Final = {
+    "RABBITMQ_DEFAULT_USER": "default_user",
+    "RABBITMQ_DEFAULT_PASS": "default_pass",
+    "RABBITMQ_DEFAULT_VHOST": "default_vhost",
+}
+"""The variables that replace a key."""
+_ENVIRONMENT_PREFIXES: Final = (
+    *("RABBITMQ_NODE_PORT", "RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_MNESIA_", "RABBITMQ_LOG"),
+    *(
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+        "RABBITMQ_SERVER_START_ARGS",
+        "RABBITMQ_VM_MEMORY_HIGH_WATERMARK",
+    ),
+    *("RABBITMQ_DEFAULT_USER_FILE", "RABBITMQ_DEFAULT_PASS_FILE", "RABBITMQ_MANAGEMENT_SSL_"),
+    *("RABBITMQ_SSL_CERTFILE", "RABBITMQ_SSL_FAIL_IF_NO_PEER_CERT"),
+)
+"""The variables that become entries under their own name. Client applications use many other RABBITMQ_ names."""
+_LIST_KEYS: Final = (
+    *("listeners.tcp", "listeners.ssl", "loopback_users", "default_user_tags", "auth_mechanisms"),
+    *("auth_backends", "ssl_options.versions", "ssl_options.ciphers", "vm_memory_high_watermark"),
+    "disk_free_limit",
+)
+"""The groups of keys that are one setting in Erlang's format, which therefore replaces the whole group."""
+
+
+@dataclass(slots=True)
+class Sources:
+    """The files that were read, the entries in effect by key, and the enabled plugins."""
+
+    files: list[Path] = field(default_factory=list)
+    entries: dict[str, Entry] = field(default_factory=dict)
+    plugins: list[Entry] = field(default_factory=list)
+    plugins_file: Path | None = None
+    unread_files: list[Path] = field(default_factory=list)
+
+
+def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
+    """Read all sources, from the lowest precedence to the highest. Raise ``ConfigError`` if one is invalid."""
+    main_file = _configured_file(environment, "RABBITMQ_CONFIG_FILE", ".conf", ".config")
+    configured = Environment(environment).MQ_CONFIG_DIR
+    directory = _absolute(configured) or (main_file.parent if main_file else home)
+    if configured and not directory.is_dir():
+        raise ConfigError(f"MQ_CONFIG_DIR is {directory}, which is not a directory; create it or unset it")
+    main_files = [main_file] if main_file else _existing(directory, "rabbitmq.config", "rabbitmq.conf")
+    advanced_file = _configured_file(environment, "RABBITMQ_ADVANCED_CONFIG_FILE", ".config")
+    advanced_files = [advanced_file] if advanced_file else _existing(directory, "advanced.config")
+    extra = _absolute(environment.get("RABBITMQ_CONFIG_FILES")) or directory / "conf.d"
+    extra_files = syntax.matching_files(extra / "*.conf" if os.path.isdir(extra) else extra)
+
+    sources = Sources(unread_files=_existing(directory, "rabbitmq-env.conf"))
+    literal_entries: set[Entry] = set()
+    for path in (*main_files, *extra_files, *advanced_files):
+        sources.files.append(path)
+        if path.suffix == ".config" or path in advanced_files:
+            entries = list(erlang_terms.read_entries(path))
+            literal_entries.update(entries)
+            groups = tuple(
+                f"{g}." for g in _LIST_KEYS if any(f"{e.key}.".startswith(f"{g}.") for e in entries)
+            )
+            sources.entries = {
+                key: e for key, e in sources.entries.items() if not f"{key}.".startswith(groups)
+            }
+        else:
+            entries = list(syntax.read_entries(path))
+        sources.entries |= {entry.key: entry for entry in entries}
+    for name, value in sorted(environment.items()):
+        if value and (name in ENVIRONMENT_KEYS or name.startswith(_ENVIRONMENT_PREFIXES)):
+            key = ENVIRONMENT_KEYS.get(name, name)
+            sources.entries[key] = Entry(key, value, "environment" if key == name else name, directory)
+            literal_entries.add(sources.entries[key])
+    sources.entries = {
+        key: entry if entry in literal_entries else syntax.interpolate(entry, sources.entries, environment)
+        for key, entry in sources.entries.items()
+    }
+
+    plugins_file = (
+        _absolute(environment.get("RABBITMQ_ENABLED_PLUGINS_FILE")) or directory / "enabled_plugins"
+    )
+    if os.path.isfile(plugins_file):
+        sources.files.append(plugins_file)
+        sources.plugins_file = plugins_file
+        names = erlang_terms.read_list(plugins_file)
+        sources.plugins = [Entry(str(name), "true", str(plugins_file), directory) for name in names]
+    return sources
+
+
+def _existing(directory: Path, *names: str) -> list[Path]:
+    # A dangling link counts, so that reading it fails instead of starting the broker with the defaults.
+    return [directory / name for name in names if os.path.lexists(directory / name)]
+
+
+def _absolute(value: str | None) -> Path | None:
+    return Path(value).expanduser().absolute() if value else None
+
+
+def _configured_file(environment: Mapping[str, str], variable: str, *extensions: str) -> Path | None:
+    """Return the file that ``variable`` names, with or without its extension."""
+    path = _absolute(environment.get(variable))
+    if path is None:
+        return None
+    for candidate in (*(Path(f"{path}{extension}") for extension in extensions), path):
+        if os.path.isfile(candidate):
+            return candidate
+    raise ConfigError(
+        f"{variable} is {path}, but there is no such file; correct the path or unset the variable"
+    )

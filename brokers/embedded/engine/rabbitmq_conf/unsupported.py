@@ -1,0 +1,120 @@
+"""Rules for the keys and plugins that the broker does not support. The first matching row applies."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from brokers.embedded.engine.rabbitmq_conf.rules import Unsupported
+
+_FALSE: Final = ("false", "off")
+_TRUE: Final = ("true", "on")
+
+
+def _tls_keys(*options: str) -> tuple[str, ...]:
+    groups = ("ssl_options", "management.ssl", "management.listener.ssl_opts")
+    return tuple(f"{group}.{option}" for group in groups for option in options)
+
+
+UNSUPPORTED: Final = (
+    # TLS. An option that is not listed here is an error.
+    Unsupported(
+        ("listeners.ssl", "ssl_options"), "use listeners.ssl.default", is_fatal=True, accepted=("none",)
+    ),
+    Unsupported(_tls_keys("crl_check"), "revocation lists are not checked", is_fatal=True, accepted=_FALSE),
+    Unsupported(_tls_keys("depth"), "any certificate chain that ends at the configured CA is accepted"),
+    Unsupported(
+        _tls_keys("honor_cipher_order", "honor_ecc_order", "secure_renegotiate", "reuse_sessions"),
+        "OpenSSL's default applies",
+        accepted=_TRUE,
+    ),
+    Unsupported(_tls_keys("client_renegotiation"), "renegotiation is disabled", accepted=_FALSE),
+    Unsupported(
+        (
+            *_tls_keys("dh", "dhfile", "log_*", "bypass_pem_cache"),
+            *("management.ssl.*_timeout", "management.ssl.backlog", "management.ssl.compress"),
+            "management.ssl.max_keepalive",
+        ),
+        "OpenSSL's defaults for TLS 1.2 and later apply",
+    ),
+    Unsupported(_tls_keys("*"), "this TLS option cannot be applied", is_fatal=True),
+    Unsupported(
+        ("RABBITMQ_SSL_*", "RABBITMQ_MANAGEMENT_SSL_*"),
+        "configure TLS with ssl_options and management.ssl in rabbitmq.conf",
+        is_fatal=True,
+    ),
+    Unsupported(
+        ("auth_oauth2.https.crl_check",), "revocation lists are not checked", is_fatal=True, accepted=_FALSE
+    ),
+    Unsupported(("prometheus.ssl.port",), "metrics are served without TLS", is_fatal=True),
+    # Authentication and authorization
+    Unsupported(
+        ("RABBITMQ_DEFAULT_USER_FILE", "RABBITMQ_DEFAULT_PASS_FILE"),
+        "set default_user and default_pass in a file in conf.d",
+        is_fatal=True,
+    ),
+    Unsupported(("credential_validator.*",), "passwords are not validated", is_fatal=True),
+    Unsupported(
+        ("prometheus.authentication.enabled",),
+        "metrics are served without authentication",
+        is_fatal=True,
+        accepted=_FALSE,
+    ),
+    Unsupported(
+        ("management.disable_basic_auth", "management.restrictions.*"),
+        "the management API does not enforce this restriction",
+        is_fatal=True,
+        accepted=_FALSE,
+    ),
+    Unsupported(
+        ("definitions.import_backend", "definitions.https.url"),
+        "definitions are imported only from local files",
+        is_fatal=True,
+        accepted=("local_filesystem", "local", "rabbit_definitions_import_local_filesystem"),
+    ),
+    Unsupported(
+        ("RABBITMQ_SERVER_*_ARGS",),
+        "its authentication and TLS settings are not read; move them to rabbitmq.conf",
+        is_fatal=True,
+        only_if=r"\b(auth_backends|auth_mechanisms|default_user|default_pass|default_permissions|ssl_listeners|"
+        r"ssl_options|ssl_config|load_definitions)\b|\bloopback_users\s+\W*\[\s*<<",
+    ),
+    Unsupported(("anonymous_login_*",), "anonymous logins are refused", accepted=("none",)),
+    Unsupported(("password_hashing_module",), "the broker chooses the hash algorithm of new passwords"),
+    Unsupported(
+        ("default_users.*", "default_policies.*", "default_limits.*"),
+        "declare users, policies and limits in a definitions file",
+    ),
+    # Durability
+    Unsupported(
+        ("quorum_queue.initial_cluster_size", "quorum_queue.*.target_group_size"),
+        "a queue has 3 replicas unless it is declared with x-quorum-initial-group-size",
+        is_fatal=True,
+        accepted=("1", "2", "3"),
+    ),
+    Unsupported(
+        ("*.data_dir", "*.wal_data_dir", "mnesia.dir"), "all data is stored in MQ_HOME", is_fatal=True
+    ),
+    Unsupported(
+        ("prevent_startup_if_node_was_reset",),
+        "an empty MQ_HOME starts a new cluster",
+        is_fatal=True,
+        accepted=_FALSE,
+    ),
+    Unsupported(("RABBITMQ_MNESIA_*",), "all data is stored in MQ_HOME"),
+    # Popular keys that are safe to ignore
+    Unsupported(
+        ("cluster_formation.*",),
+        "machines find each other through MQ_PEERS, and retry until the cluster is formed",
+    ),
+    Unsupported(
+        ("cluster_partition_handling*",),
+        "a minority always stops serving clients",
+        accepted=("pause_minority",),
+    ),
+    Unsupported(("queue_master_locator", "queue_leader_locator"), "queue leaders are balanced automatically"),
+    Unsupported(("tcp_listen_options*", "num_acceptors.*"), "socket options are not configurable"),
+    Unsupported(("log.*", "RABBITMQ_LOG*"), "each process has one log, with one level, in MQ_HOME/logs"),
+    Unsupported(("RABBITMQ_SERVER_*_ARGS",), "there is no Erlang VM; move any settings to rabbitmq.conf"),
+    Unsupported(("mqtt.*", "stomp.*", "web_mqtt.*", "web_stomp.*", "stream.*"), "only AMQP 0-9-1 is served"),
+    Unsupported(("*",), "this broker has no such setting"),
+)

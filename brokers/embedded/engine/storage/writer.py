@@ -1,0 +1,411 @@
+"""The log's single writer thread: group commit, segment rollover and segment deletion.
+
+All pending appends are written with one vectored write and one fdatasync. Appends that arrive in the meantime
+form the next batch. An ``append`` call is never split across batches, and recovery accepts or discards a
+batch as a whole, so each call is atomic.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import NamedTuple
+
+from brokers.embedded.engine.storage import format as fmt
+from brokers.embedded.engine.storage.batch import Batch, Item, frame_batch
+from brokers.embedded.engine.storage.catalog import Catalog, LogSettings
+from brokers.embedded.engine.storage.copies import append_copies, pack_batch_copies
+from brokers.embedded.engine.storage.disk import DISK_FULL_ERRNOS, Disk
+from brokers.embedded.engine.storage.errors import LogClosed, LogFailed, LogFull
+from brokers.embedded.engine.storage.files import create_segment, remove_segments, seal_segment, write_sidecar
+from brokers.embedded.engine.storage.recovery import Recovered
+from brokers.embedded.engine.storage.reserve import Reserve
+from brokers.embedded.engine.storage.segment import Segment, SegmentHandle
+from brokers.embedded.engine.storage.sync_marker import Position
+from brokers.embedded.engine.storage.table import SegmentTable
+
+TRAILER_RESERVE_BYTES = fmt.END_SIZE + 2 * fmt.batch_record_size(0)
+"""Space left free in a segment for the last batch trailer, a sync mark and the ``END`` batch."""
+
+
+class WriteRequest(NamedTuple):
+    """The records of one ``append`` call, which are written atomically."""
+
+    items: list[Item]
+    size: int
+    token: int | None
+    queued_at: float
+    on_durable: Callable[[], None] | None = None
+    """Called on the writer thread once the request is durable."""
+
+
+@dataclass(slots=True)
+class SyncTimes:
+    """Latency of write + fdatasync, in seconds."""
+
+    average: float = 0.0
+    """Exponentially weighted moving average, with a weight of 1/8 for the latest sample."""
+    count: int = 0
+
+    def record(self, duration: float) -> None:
+        self.average += (duration - self.average) / 8 if self.count else duration
+        self.count += 1
+
+
+class Writer:
+    """The writer thread and its queue."""
+
+    def __init__(
+        self,
+        folder: Path,
+        catalog: Catalog,
+        disk: Disk,
+        reserve: Reserve,
+        settings: LogSettings,
+        recovered: Recovered,
+        on_synced: Callable[[int], None],
+        on_failure: Callable[[Exception], None],
+    ) -> None:
+        self._folder = folder
+        self._catalog = catalog
+        self._disk = disk
+        self._settings = settings
+        self._on_synced = on_synced
+        self._on_failure = on_failure
+        self._lock = catalog.lock
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()
+        """Wakes the thread. It costs a fraction of a ``threading.Condition``, which is written in Python."""
+        self._queue: deque[WriteRequest] = deque()
+        self._queued_bytes = 0
+        self._is_sleeping = False
+        self._is_closing = False
+        self._is_sync_marked = recovered.unfinished is None
+        self._next_number = recovered.highest + 1
+        self._allocated = 0
+        """Preallocated size of the active segment in bytes, or 0 if the file grows as it is written."""
+        self._size_limit = 0
+        """The active segment accepts no further requests beyond this size."""
+        self._busy_since: float | None = None
+        self.is_disk_full = False
+        """Whether writes are blocked by a full disk, or the next segment cannot be preallocated."""
+        self.failure: Exception | None = None
+        self.sync_times = SyncTimes()
+        self._reserve = reserve
+        self._refill_at = 0.0
+        self._uncopied: list[Batch] = []
+        """Synced batches that the segment's copy file lacks. They are collected, to save system calls."""
+        self._copied_at = 0.0
+        self._sync_copies_at: float | None = None
+        """The time at which the copy file must be synced, or None if it is synced."""
+        self._activate_segment(recovered.unfinished or self._create_segment())
+        self.synced: Position = (self._segment.number, self._segment.size)
+        """The position up to which the log is durable."""
+        self._reclaim: Callable[[], None] = self.check_open
+        self._thread = threading.Thread(target=self._run, name="log-writer", daemon=True)
+
+    def start(self, reclaim: Callable[[], None]) -> None:
+        """Start the thread. It calls ``reclaim`` whenever a segment may have become deletable."""
+        self._reclaim = reclaim
+        self._thread.start()
+
+    # Called by other threads, with the catalog's lock held.
+
+    def enqueue(self, request: WriteRequest, *, wake: bool = True) -> None:
+        self._queue.append(request)
+        self._queued_bytes += request.size
+        if wake:
+            self.wake()
+
+    def wake(self) -> int:
+        """Wake the writer thread if it is idle. Return the bytes that it is about to write, or 0 if it was busy."""
+        if not self._is_sleeping:
+            return 0
+        self._is_sleeping = False
+        self._wakeups.put(True)
+        return self._queued_bytes
+
+    def check_open(self) -> None:
+        """Raise ``LogFailed`` or ``LogClosed`` if the log no longer accepts records."""
+        if self.failure is not None:
+            raise LogFailed(self.failure)
+        if self._is_closing:
+            raise LogClosed
+
+    def waiting_since(self) -> float | None:
+        """Return the monotonic time at which the oldest unsynced request was queued, or None."""
+        if self._busy_since is not None:
+            return self._busy_since
+        return self._queue[0].queued_at if self._queue else None
+
+    @property
+    def depth(self) -> tuple[int, int]:
+        """The number of requests and bytes waiting for the next batch."""
+        return len(self._queue), self._queued_bytes
+
+    @property
+    def active_segment_number(self) -> int:
+        return self._segment.number
+
+    def close(self) -> None:
+        """Flush pending requests, seal the segment and stop the thread. The caller must not hold the lock."""
+        with self._lock:
+            self._is_closing = True
+            self._wakeups.put(True)
+        self._thread.join()
+
+    # The methods below run on the writer thread.
+
+    def _run(self) -> None:
+        try:
+            while True:
+                batch = self._next_batch()
+                if batch is None:
+                    break
+                if batch:
+                    self._commit(batch)
+                elif not self._is_sync_marked:
+                    self._write_sync_mark()
+                elif self._sync_copies_at is not None:
+                    self._write_copies()
+                if self._catalog.needs_reclaim:
+                    self._reclaim()
+                self._refill_reserve()
+            self._shut_down()
+        except Exception as error:
+            # After any error, nothing more may be reported as durable. A failed fsync is not retried: Linux
+            # drops the pages that it could not write, so the next fsync would succeed without them.
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        with self._lock:
+            self.failure = error
+        self._on_failure(error)
+
+    def _next_batch(self) -> list[WriteRequest] | None:
+        """Wait for the next batch. Return an empty list if the log is idle, or None if it is closing."""
+        limit = self._settings.batch_bytes
+        with self._lock:
+            self._busy_since = None
+            while not self._queue:
+                if self._is_closing:
+                    return None
+                if self._catalog.needs_reclaim:
+                    return []
+                self._is_sleeping = True
+                woken = self._sleep(self._idle_timeout())
+                self._is_sleeping = False
+                if not woken and not self._queue:
+                    return []
+            self._busy_since = self._queue[0].queued_at
+            batch: list[WriteRequest] = []
+            size = 0
+            free_bytes = self._size_limit - self._segment.size
+            while self._queue:
+                request = self._queue[0]
+                if batch and (size + request.size > limit or size + request.size > free_bytes):
+                    break
+                batch.append(self._queue.popleft())
+                size += request.size
+            self._queued_bytes -= size
+        return batch
+
+    def _sleep(self, timeout: float | None) -> bool:
+        """Release the lock until ``wake`` is called or ``timeout`` seconds pass. Return False after a timeout."""
+        self._lock.release()
+        try:
+            return self._wakeups.get(timeout=timeout)
+        except Empty:
+            return False
+        finally:
+            self._lock.acquire()
+
+    def _idle_timeout(self) -> float | None:
+        """Return the seconds until an idle writer has background work, or None if it has none."""
+        if not self._is_sync_marked:
+            return self._settings.sync_mark_delay_s
+        if self._sync_copies_at is not None:
+            return max(0.0, self._sync_copies_at - time.monotonic())
+        return self._settings.disk_full_retry_s if self._reserve.is_incomplete else None
+
+    def _refill_reserve(self) -> None:
+        """Preallocate the next segment as soon as disk space is available."""
+        now = time.monotonic()
+        if self._reserve.is_incomplete and now >= self._refill_at:
+            try:
+                self._reserve.fill()
+            except OSError as error:
+                if error.errno not in DISK_FULL_ERRNOS:
+                    raise
+                self._refill_at = now + self._settings.disk_full_retry_s
+            with self._lock:
+                self.is_disk_full = self._reserve.is_incomplete
+
+    def _commit(self, batch: list[WriteRequest]) -> None:
+        items: list[Item] = []
+        size, token = 0, None
+        for request in batch:
+            items += request.items
+            size += request.size
+            if request.token is not None:
+                token = request.token  # Tokens do not decrease.
+        started = time.monotonic()
+        has_reported_full = False
+        while True:
+            try:
+                if self._is_sealed or (self._segment.size + size > self._size_limit and self._table.tables):
+                    self._roll_over()
+                written = self._write(items)
+                break
+            except OSError as error:
+                if error.errno not in DISK_FULL_ERRNOS:
+                    raise
+                if not has_reported_full:
+                    self._on_failure(LogFull(self._folder, error))
+                has_reported_full = True
+                self._wait_for_space(error)
+        # The sync is outside the retry loop, because any fsync error is fatal, even ENOSPC. It must return
+        # before the batch is reported as durable and before the next batch is written (see ``scan``).
+        self._disk.sync(self._handle.fd, self._segment.path)
+        self.sync_times.record(time.monotonic() - started)
+        self.synced = (self._segment.number, written.end)
+        with self._lock:
+            self.is_disk_full = self._reserve.is_incomplete
+            self._segment.size = written.end
+            self._catalog.on_batch_written(self._segment, self._table, written.placed_items)
+        self._is_sync_marked = False
+        if token is not None:
+            self._on_synced(token)
+        for request in batch:
+            if request.on_durable is not None:
+                request.on_durable()
+        self._uncopied.append(written)
+        if started - self._copied_at >= self._settings.sync_mark_delay_s:
+            self._write_copies()
+
+    def _write_copies(self) -> None:
+        items = [item for batch in self._uncopied for item in pack_batch_copies(batch)]
+        now = time.monotonic()
+        sync_at = self._sync_copies_at or now + self._settings.copy_sync_interval_s
+        append_copies(self._disk, self._segment.path, self._segment.salt, items, sync=now >= sync_at)
+        self._uncopied, self._copied_at = [], now
+        self._sync_copies_at = None if now >= sync_at else sync_at
+
+    def _write_sync_mark(self) -> None:
+        """Write an empty batch, which proves to recovery that all earlier batches were synced.
+
+        Without it, corruption in the last batch would be mistaken for a torn tail and silently discarded.
+        """
+        self._write_copies()
+        try:
+            written = self._write([])
+        except OSError as error:
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+            # Skip the mark on a full disk. The next batch provides the same proof.
+            self._is_sync_marked = True
+            return
+        self._disk.sync(self._handle.fd, self._segment.path)
+        with self._lock:
+            self._segment.size = written.end
+        self._is_sync_marked = True
+        self._uncopied.append(written)
+        self._write_copies()
+
+    def _write(self, items: list[Item]) -> Batch:
+        """Write a batch without syncing. If the disk is full, restore the file's size and re-raise."""
+        start = self._segment.size
+        batch = frame_batch(items, start, self._segment.salt)
+        try:
+            # the batch exceeds the preallocated space
+            if batch.end + fmt.END_SIZE > self._allocated > 0:
+                self._disk.allocate(self._handle.fd, batch.end + fmt.END_SIZE)
+                self._allocated = batch.end + fmt.END_SIZE
+            self._disk.write(self._handle.fd, batch.buffers, start)
+        except OSError as error:
+            if error.errno in DISK_FULL_ERRNOS:
+                self._disk.truncate(self._handle.fd, max(start, self._allocated))
+            raise
+        return batch
+
+    def _wait_for_space(self, cause: OSError) -> None:
+        """Wait for one retry interval. Raise ``LogFull`` if the log is closing."""
+        with self._lock:
+            self.is_disk_full = True
+            if self._is_closing:
+                raise LogFull(self._folder, cause)
+            self._sleep(self._settings.disk_full_retry_s)
+
+    # Segments.
+
+    def _create_segment(self) -> Segment:
+        with self._lock:
+            existing = list(self._catalog.segments)
+        segment = create_segment(self._disk, self._folder, self._next_number, existing, self._reserve)
+        self._next_number += 1
+        return segment
+
+    def _activate_segment(self, segment: Segment) -> None:
+        """Make ``segment`` the active segment, and preallocate the next one."""
+        table, handle = segment.table, segment.handle
+        if table is None or handle is None:
+            raise ValueError(
+                f"cannot write to log segment {segment.number}: it has no record table or open file"
+            )
+        segment_bytes = self._settings.segment_bytes
+        self._allocated = os.fstat(handle.fd).st_size if self._reserve.size else 0
+        self._size_limit = (min(segment_bytes, self._allocated) or segment_bytes) - TRAILER_RESERVE_BYTES
+        self._is_sealed = False
+        with self._lock:
+            self._segment: Segment = segment
+            self._table: SegmentTable = table
+            self._handle: SegmentHandle = handle
+            self._catalog.segments[segment.number] = segment
+            self._catalog.needs_reclaim = True
+        self._refill_reserve()
+
+    def _roll_over(self) -> None:
+        """Seal the active segment and start a new one."""
+        self._reserve.ensure_space()  # do not seal without space for a successor: a restart must resume here
+        # Seal and sync first: recovery treats a torn tail as corruption in any segment that has a successor.
+        self._close_segment()
+        self._activate_segment(self._create_segment())
+
+    def _close_segment(self) -> None:
+        """Seal the segment and write its index. Idempotent, because a full disk can interrupt a rollover."""
+        if self._is_sealed:
+            return
+        segment = self._segment
+        self._write_copies()
+        segment.size = seal_segment(self._disk, self._handle.fd, segment.path, segment.size, segment.salt)
+        self._is_sealed, self._sync_copies_at = True, None
+        # Write the index only after the segment is synced: recovery does not scan a segment with a valid
+        # index.
+        if write_sidecar(self._disk, self._folder, segment, self._table):
+            self._disk.sync_folder(self._folder)
+            with self._lock:
+                segment.table = None
+                segment.handle = None
+
+    def _shut_down(self) -> None:
+        """Seal the segment to spare the next startup a scan, unless a full disk makes its space necessary."""
+        if not self._reserve.is_incomplete:
+            self._close_segment()
+
+    def remove(self, numbers: list[int]) -> None:
+        """Delete obsolete segments. A segment list that omits them must already be durable."""
+        in_use = set()
+        with self._lock:
+            for number in numbers:
+                segment = self._catalog.segments.pop(number)
+                self._catalog.open_segments.drop(number)
+                self._catalog.suspects.discard(number)
+                segment.handle = None
+                if segment.readers:
+                    in_use.add(number)
+        remove_segments(self._disk, self._folder, numbers, self._reserve, in_use)

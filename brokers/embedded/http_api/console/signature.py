@@ -1,0 +1,48 @@
+"""Lets the console verify the client address that a management port reports.
+
+The proxy appends its client to ``X-Forwarded-For`` and signs that entry with the console's broker password, which
+only the cluster's machines know. The console thus needs no list of the nodes' addresses, which may change.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import time
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+
+SIGNATURE_HEADER: Final = "x-mqconsole-client-signature"
+
+_log = logging.getLogger(__name__)
+
+
+def sign(home: Path, address: str) -> str:
+    """Return the signature of a client's address, or an empty string if the cluster's files are unreadable."""
+    return next((_digest(key, address) for key in _keys(home, int(time.monotonic()))), "")
+
+
+def is_signed(home: Path, forwarded_for: str, signature: str) -> bool:
+    """Return whether a management port of the cluster in ``home`` appended the last entry of ``forwarded_for``."""
+    address = forwarded_for.rpartition(",")[2].strip()
+    if not (address and signature and address.isascii() and signature.isascii()):
+        return False
+    keys = _keys(home, int(time.monotonic()))
+    return any(hmac.compare_digest(signature, _digest(key, address)) for key in keys)
+
+
+def _digest(key: bytes, address: str) -> str:
+    return hmac.digest(key, f"forwarded client {address}".encode(), "sha256").hex()
+
+
+@lru_cache(maxsize=1)
+def _keys(home: Path, second: int) -> tuple[bytes, ...]:
+    """Return the accepted keys, the current one first. They are read once per ``second`` to follow a rotation."""
+    try:
+        return tuple(ClusterConfig.load(home).console_passwords())
+    except ConfigError as error:
+        _log.warning("cannot authenticate the addresses of clients on the management port: %s", error)
+        return ()

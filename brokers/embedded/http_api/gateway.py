@@ -1,0 +1,48 @@
+"""The HTTP API's access to the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.control.overview_rows import Listener
+from brokers.embedded.http_api.cluster_cache import ClusterCache, LengthHistory
+
+CALL_TIMEOUT_S: Final = 25.0
+"""Longer than a node's own timeouts, so that the caller receives the node's error."""
+
+
+class Gateway:
+    """Makes control calls on behalf of the node called ``node``. Thread-safe.
+
+    ``connect`` returns a client with the current members and secret, which can change while the server runs.
+    ``listeners`` are the open HTTP ports for this node. The server replaces the list when they change.
+    """
+
+    def __init__(self, connect: Callable[[], ControlClient], node: str) -> None:
+        self._connect = connect
+        self.node = node
+        self.listeners: Sequence[Listener] = ()
+        self._cache = ClusterCache(lambda: connect().watch_node(node, {"periodic": True}))
+
+    def call(self, command: api.Command[api.Result]) -> api.Result:
+        """Run ``command`` on this gateway's node. Raises ``ControlError``."""
+        return self._connect().send(command, node=self.node, timeout=CALL_TIMEOUT_S)
+
+    def snapshot(self) -> dict[str, Any]:
+        """Return the result of the ``snapshot`` call from the cache. Raises ``ControlError``.
+
+        It reflects every queue creation and deletion that completed before this call. The rows are shared, and
+        must not be modified.
+        """
+        return self._cache.snapshot(self.call(api.SyncQueues())["sequence"], CALL_TIMEOUT_S)
+
+    def history(self) -> LengthHistory:
+        """Return the recent samples of all queues, and start collecting them if necessary."""
+        return self._cache.history()
+
+    def close(self) -> None:
+        """Stop following the node's changes."""
+        self._cache.close()

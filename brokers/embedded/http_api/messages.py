@@ -1,0 +1,152 @@
+"""HTTP requests and responses, independent of the web server."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.http_api.errors import bad_request, missing_resource, not_found
+from brokers.embedded.http_api.gateway import Gateway
+
+Model = TypeVar("Model", bound=BaseModel)
+
+MAX_ITEM_BYTES: Final = 512 << 10
+"""The size limit of a body that describes one resource. A node decodes and replicates it in one step."""
+
+_TAG_GRANTS: Final = {
+    "administrator": {"administrator", "monitoring", "policymaker", "management"},
+    "monitoring": {"monitoring", "management"},
+    "policymaker": {"policymaker", "management"},
+    "management": {"management"},
+}
+"""The tags that each tag includes (https://www.rabbitmq.com/docs/management#permissions)."""
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """An authenticated broker user. ``vhosts`` are those in which the user has a permission entry."""
+
+    name: str
+    tags: tuple[str, ...]
+    vhosts: frozenset[str]
+
+    def has_tag(self, tag: str) -> bool:
+        """Return whether the user has ``tag`` or a tag that includes it."""
+        return any(tag in _TAG_GRANTS.get(own, ()) for own in self.tags)
+
+    def can_access(self, vhost: str) -> bool:
+        """Return whether the user may address ``vhost``. The node checks the permissions for its resources."""
+        return vhost in self.vhosts or self.has_tag("administrator")
+
+    def can_monitor(self, vhost: str) -> bool:
+        """Return whether the user may see the statistics of ``vhost``."""
+        return vhost in self.vhosts or self.has_tag("monitoring")
+
+
+@dataclass(frozen=True, slots=True)
+class HttpRequest:
+    """A request before authentication. ``path`` is still percent-encoded, and header names are lowercase."""
+
+    method: str
+    path: str
+    query: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)
+    body: bytes = b""
+    host: str = "127.0.0.1"
+    """The client's IP address."""
+    port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """An authenticated request, as a handler receives it."""
+
+    http: HttpRequest
+    user: User
+    cluster: Gateway
+
+    @property
+    def query(self) -> Mapping[str, str]:
+        return self.http.query
+
+    def flag(self, name: str) -> bool:
+        """Return whether the query parameter ``name`` is ``true``."""
+        return self.query.get(name) == "true"
+
+    def json(self) -> dict[str, Any]:
+        """Return the body as a JSON object. An empty body is an empty object. Raises ``ApiError`` 400."""
+        body = self.http.body.strip() or b"{}"
+        try:
+            document = json.loads(body, parse_float=_parse_finite, parse_constant=_parse_finite)
+        except (ValueError, RecursionError):
+            raise bad_request("not_json") from None
+        if not isinstance(document, dict):
+            raise bad_request("not_json")
+        return document
+
+    def parse(self, model: type[Model], *, is_size_limited: bool = True) -> Model:
+        """Validate the body. Booleans and numbers may be strings, as rabbitmqadmin v1 sends them."""
+        if is_size_limited and len(self.http.body) > MAX_ITEM_BYTES:
+            raise bad_request(f"The body has {len(self.http.body)} bytes; use at most {MAX_ITEM_BYTES}")
+        try:
+            return model.model_validate(self.json())
+        except ValidationError as error:
+            if missing := [item["loc"][-1] for item in error.errors() if item["type"] == "missing"]:
+                raise bad_request(f"[{','.join(f'{{key_missing,{key}}}' for key in missing)}]") from None
+            problems = (f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors())
+            raise bad_request("; ".join(problems)) from None
+
+    def change(self, command: api.Command[api.Result]) -> api.Result:
+        """Run a command that changes something. The node authorizes and records it as this user's."""
+        command.actor = api.Actor(self.user.name, f"{self.http.host}:{self.http.port}")
+        return self.cluster.call(command)
+
+    def definitions(self, section: str, **fields: object) -> list[dict[str, Any]]:
+        """Return the items of a section of the definitions that have the given ``fields``. None matches any."""
+        items = self.cluster.call(api.ListDefinitions(sections=[section]))[section]
+        return [item for item in items if all(value in (None, item[key]) for key, value in fields.items())]
+
+    def definition(self, section: str, **fields: str) -> dict[str, Any]:
+        """Return the item of a section that has the given ``fields``. Raises ``ApiError`` 404."""
+        if items := self.definitions(section, **fields):
+            return items[0]
+        raise not_found()
+
+    def has_vhost(self, name: str) -> bool:
+        return any(vhost.name == name for vhost in self.cluster.call(api.ListVhosts()))
+
+    def require_vhost(self, name: str) -> None:
+        """Raise ``ApiError`` 404 unless the virtual host exists."""
+        if not self.has_vhost(name):
+            raise missing_resource("vhost_not_found") if self.http.method in ("PUT", "POST") else not_found()
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A response. ``document`` is sent as JSON; None means an empty body."""
+
+    document: object = None
+    status: HTTPStatus = HTTPStatus.OK
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
+NO_CONTENT: Final = Response(status=HTTPStatus.NO_CONTENT)
+
+
+def created_or_updated(is_created: bool) -> Response:
+    """Return the response to a successful PUT: 201 for a new resource, otherwise 204."""
+    return Response(status=HTTPStatus.CREATED) if is_created else NO_CONTENT
+
+
+def _parse_finite(text: str) -> float:
+    """Parse a number. Python would also accept NaN and infinity, which JSON cannot represent."""
+    if not math.isfinite(number := float(text)):
+        raise ValueError(f"{text} is not a finite number")
+    return number

@@ -1,0 +1,56 @@
+"""The properties of nodes that the overview, the node listing and the health checks share."""
+
+from __future__ import annotations
+
+import platform
+import ssl
+from typing import Any, Final
+
+from brokers.embedded.engine import RABBITMQ_VERSION, __version__
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.overview_rows import Listener, NodeDetails
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.routing.tables import TABLES
+from brokers.embedded.http_api.errors import not_found
+from brokers.embedded.http_api.gateway import Gateway
+
+VERSIONS: Final = {
+    "rabbitmq_version": RABBITMQ_VERSION,
+    # Typed clients require both fields, and some parse the first as a version number.
+    "erlang_version": "0.0.0",
+    "erlang_full_version": f"No Erlang: mqconsole {__version__} on Python {platform.python_version()}",
+    "crypto_lib_version": ssl.OPENSSL_VERSION,
+}
+EXCHANGE_TYPES: Final = [
+    {"name": name, "description": f"{name} exchange", "enabled": True} for name in sorted(TABLES)
+]
+_CONTEXT_DESCRIPTIONS: Final = {"http": "RabbitMQ Management", "http/prometheus": "RabbitMQ Prometheus"}
+
+
+def find_node(overview: api.Overview, name: str) -> Row:
+    """Return a node from the result of the ``overview`` call. Raises ``ApiError`` 404."""
+    for node in overview["nodes"]:
+        if node["name"] == name:
+            return node
+    raise not_found()
+
+
+def listeners_of(cluster: Gateway, details: NodeDetails) -> list[Listener]:
+    """Return the ports of a node, and those of this process if it serves that node."""
+    own = cluster.listeners if details.node == cluster.node else ()
+    return [*details.listeners, *own]
+
+
+def contexts(cluster: Gateway) -> list[dict[str, Any]]:
+    """Return the web applications of this process."""
+    return [
+        {
+            "node": cluster.node,
+            "description": _CONTEXT_DESCRIPTIONS[listener.protocol.replace("https", "http")],
+            "path": "/",
+            "ip": listener.ip_address,
+            "port": str(listener.port),
+            "ssl_opts": [],
+        }
+        for listener in cluster.listeners
+    ]

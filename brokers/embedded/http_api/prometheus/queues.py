@@ -1,0 +1,63 @@
+"""Queue metrics, by the families of RabbitMQ's ``/metrics/detailed``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from brokers.embedded.engine.control.rows import Queue
+from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric
+
+QueueMetric = ExportedMetric[Queue]
+
+QUEUE_COUNT: Final = QueueMetric("queues", "Queues", lambda queue: 1)
+_CONSUMERS: Final = QueueMetric("queue_consumers", "Consumers of the queue", lambda queue: queue.consumers)
+_BYTES: Final = QueueMetric("queue_messages_bytes", "Total size of message bodies", lambda queue: queue.bytes)
+
+
+def _head_timestamp(queue: Queue) -> float | None:
+    return None if queue.oldest_age is None else round(time.time() - queue.oldest_age)
+
+
+QUEUE_FAMILIES: Final[Mapping[str, tuple[QueueMetric, ...]]] = {
+    "queue_coarse_metrics": (
+        QueueMetric("queue_messages_ready", "Messages ready to be delivered", lambda queue: queue.ready),
+        QueueMetric(
+            "queue_messages_unacked",
+            "Messages delivered but not yet acknowledged",
+            lambda queue: queue.unacked,
+        ),
+        QueueMetric("queue_messages", "Ready and unacknowledged messages", lambda queue: queue.messages),
+    ),
+    "queue_consumer_count": (_CONSUMERS,),
+    "queue_metrics": (
+        _CONSUMERS,
+        QueueMetric(
+            "queue_consumer_utilisation",
+            "Fraction of time in which the queue can deliver to consumers immediately",
+            lambda queue: queue.consumer_utilisation,
+        ),
+        QueueMetric(
+            "queue_consumer_capacity",
+            "Same as consumer utilization",
+            lambda queue: queue.consumer_utilisation,
+        ),
+        _BYTES,
+        QueueMetric("queue_head_message_timestamp", "Unix timestamp of the oldest message", _head_timestamp),
+    ),
+    "ra_metrics": (
+        QueueMetric("raft_term_total", "Raft term of the queue", lambda queue: queue.term or None, COUNTER),
+    ),
+}
+"""The queue metrics, by the family name that ``/metrics/detailed?family=`` accepts."""
+
+
+AGGREGATED_METRICS: Final = (
+    QUEUE_COUNT,
+    *QUEUE_FAMILIES["queue_coarse_metrics"],
+    _CONSUMERS,
+    *QUEUE_FAMILIES["ra_metrics"],
+    _BYTES,
+)
+"""The metrics that the aggregated endpoint exports as sums per leader node."""

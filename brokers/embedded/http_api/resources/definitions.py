@@ -1,0 +1,190 @@
+"""Export and import of definitions (https://www.rabbitmq.com/docs/definitions)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from email import message_from_bytes, policy
+from typing import Any, Final
+from urllib.parse import quote
+
+from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.definitions import (
+    GLOBAL_PARAMETERS,
+    NAME_FIELDS,
+    SECTIONS,
+    Definitions,
+    Item,
+    is_section,
+    items_of,
+)
+from brokers.embedded.http_api.errors import bad_request
+from brokers.embedded.http_api.listing import Document
+from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response
+from brokers.embedded.http_api.resources.parameters import global_parameters
+from brokers.embedded.http_api.resources.vhosts import find_vhost, grant_all_permissions, vhost_metadata
+from brokers.embedded.http_api.routing import Routes
+
+routes = Routes()
+
+IMPORT_BATCH_SIZE: Final = 100
+"""Items per control call. The node commits them one by one, and must finish before the call times out."""
+MAX_REPORTED_ITEMS: Final = 20
+VHOST_SECTIONS: Final = ("parameters", "policies", "exchanges", "queues", "bindings")
+"""The sections of the definitions of a single virtual host, in dependency order."""
+_PRODUCT: Final = {
+    "rabbit_version": RABBITMQ_VERSION,
+    "rabbitmq_version": RABBITMQ_VERSION,
+    "product_name": "RabbitMQ",
+    "product_version": RABBITMQ_VERSION,
+}
+
+
+@routes.add("GET", "definitions", "administrator")
+@routes.add("GET", "all-configuration", "administrator")
+def export_definitions(request: Request) -> Response:
+    """Export the definitions of the cluster, including password hashes."""
+    name = request.cluster.call(api.GetClusterInfo())["name"]
+    stored = [section for section in SECTIONS if section not in ("vhosts", GLOBAL_PARAMETERS)]
+    sections = request.cluster.call(api.ListDefinitions(sections=stored))
+    vhosts = [
+        {
+            "name": row.name,
+            "description": row.description,
+            "tags": row.tags,
+            "metadata": vhost_metadata(row),
+        }
+        for row in request.cluster.call(api.ListVhosts())
+    ]
+    return _download(
+        request,
+        {
+            "rabbitmq_definition_format": "cluster",
+            "original_cluster_name": name,
+            "explanation": f"Definitions of cluster '{name}'",
+            "vhosts": vhosts,
+            GLOBAL_PARAMETERS: global_parameters(request),
+            **sections,
+        },
+    )
+
+
+@routes.add("GET", "definitions/{vhost}", "administrator", "any")
+def export_vhost_definitions(request: Request, vhost: str) -> Response:
+    """Export the definitions of one virtual host, without its name in the items."""
+    if not request.has_vhost(vhost):
+        raise bad_request("vhost_not_found")
+    row = find_vhost(request, vhost)
+    sections = {
+        section: [_without_vhost(item) for item in items if item["vhost"] == vhost]
+        for section, items in request.cluster.call(api.ListDefinitions(sections=VHOST_SECTIONS)).items()
+    }
+    return _download(
+        request,
+        {
+            "rabbitmq_definition_format": "single_virtual_host",
+            "original_vhost_name": vhost,
+            "explanation": f"Definitions of virtual host '{vhost}'",
+            "metadata": vhost_metadata(row),
+            "description": row.description,
+            "limits": row.limits or [],  # Erlang encodes an empty table as a list.
+            **sections,
+        },
+    )
+
+
+@routes.add("POST", "definitions", "administrator")
+@routes.add("POST", "all-configuration", "administrator")
+def import_definitions(request: Request) -> Response:
+    """Import definitions from a JSON body, or from the field `file` of a multipart form."""
+    sections = _read_sections(request, SECTIONS)
+    existing = {row.name for row in request.cluster.call(api.ListVhosts())}
+    imported = {str(item.get("name")) for item in sections["vhosts"]}
+    _check_vhosts(sections, existing | imported)
+    failures = _import(request, {"vhosts": sections.pop("vhosts")})
+    # Before the file's own permissions, which take precedence.
+    for row in request.cluster.call(api.ListVhosts()):
+        if row.name in imported - existing:
+            grant_all_permissions(request, row.name)
+    return _import_response(failures + _import(request, sections))
+
+
+@routes.add("POST", "definitions/{vhost}", "administrator")
+def import_vhost_definitions(request: Request, vhost: str) -> Response:
+    """Import parameters, policies, exchanges, queues and bindings into one virtual host."""
+    sections = {
+        section: [{**item, "vhost": vhost} for item in items]
+        for section, items in _read_sections(request, VHOST_SECTIONS).items()
+    }
+    return _import_response(_import(request, sections))
+
+
+def _without_vhost(item: Document) -> Document:
+    return {key: value for key, value in item.items() if key != "vhost"}
+
+
+def _download(request: Request, document: Document) -> Response:
+    filename = request.query.get("download")
+    headers = {"content-disposition": f"attachment; filename={quote(filename, safe='@')}"} if filename else {}
+    return Response({**_PRODUCT, **document}, headers=headers)
+
+
+def _read_sections(request: Request, names: Iterable[str]) -> dict[str, list[Document]]:
+    content_type = request.http.headers.get("content-type", "")
+    if content_type.lower().startswith("multipart/form-data"):
+        request = replace(
+            request, http=replace(request.http, body=_uploaded_file(content_type, request.http.body))
+        )
+    document = request.json()
+    sections: dict[str, Any] = {name: document.get(name) or [] for name in names}
+    for name, items in sections.items():
+        if not is_section(items):
+            raise bad_request(f"The section {name!r} of the definitions must be a list of objects")
+    return sections
+
+
+def _uploaded_file(content_type: str, body: bytes) -> bytes:
+    form = message_from_bytes(f"Content-Type: {content_type}\r\n\r\n".encode() + body, policy=policy.HTTP)
+    for part in form.walk():
+        is_file = part.get_param("name", header="content-disposition") == "file"
+        if is_file and isinstance(content := part.get_payload(decode=True), bytes):
+            return content
+    raise bad_request("The form has no field named 'file' with the definitions")
+
+
+def _check_vhosts(sections: Definitions, known_vhosts: set[str]) -> None:
+    """Raise ``ApiError`` 400, before anything is changed, if an item belongs to no known virtual host."""
+    for item in items_of(sections, *(name for name, section in SECTIONS.items() if "vhost" in section.key)):
+        if not isinstance(vhost := item["vhost"], str):
+            raise bad_request(
+                f"{_label(item)} has no 'vhost'. Import the definitions of a single virtual host "
+                "with POST /api/definitions/{vhost}."
+            )
+        if vhost not in known_vhosts:
+            raise bad_request(f'Please create virtual host "{vhost}" prior to importing definitions.')
+
+
+def _import(request: Request, sections: Definitions) -> list[str]:
+    """Import the sections in order, and return a description of each item that the node rejected."""
+    failures = []
+    for section, items in sections.items():
+        for first in range(0, len(items), IMPORT_BATCH_SIZE):
+            batch = items[first : first + IMPORT_BATCH_SIZE]
+            result = request.change(api.ImportDefinitions(definitions={section: batch}, overwrite=True))
+            failures += [
+                f"{_label(Item(section, batch[index]))}: {reason}" for _, index, reason in result["rejected"]
+            ]
+    return failures
+
+
+def _label(item: Item) -> str:
+    fields = ", ".join(f"{name} {item.row[name]!r:.200}" for name in NAME_FIELDS if name in item.row)
+    return f"{item.section} ({fields})"
+
+
+def _import_response(failures: list[str]) -> Response:
+    if failures:
+        summary = f"Could not import {len(failures)} of the definitions. All others were imported."
+        raise bad_request("\n".join([summary, *failures[:MAX_REPORTED_ITEMS]]))
+    return NO_CONTENT

@@ -1,0 +1,96 @@
+"""The GET endpoints of ``/api/queues``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.http_api.client_documents import connection_details, consumer_document, fetch_clients
+from brokers.embedded.http_api.errors import bad_request
+from brokers.embedded.http_api.listing import item_response, list_response
+from brokers.embedded.http_api.messages import Request, Response
+from brokers.embedded.http_api.queue_documents import declaration, fetch_queue, queue_document, queue_totals
+from brokers.embedded.http_api.rabbitmq_terms import replica_status
+from brokers.embedded.http_api.routing import Routes
+from brokers.embedded.http_api.statistics import QueueStatistics, application_queues
+
+routes = Routes()
+
+_NO_POLICIES: Final[dict[str, Any]] = {"policy": None, "operator_policy": None}
+
+
+@routes.add("GET", "queues")
+@routes.add("GET", "queues/{vhost}")
+def list_queues(request: Request, vhost: str | None = None) -> Response:
+    """List queues. As in RabbitMQ, the monitoring tag does not extend this beyond the user's virtual hosts."""
+    documents = _documents(request, request.user.vhosts if vhost is None else {vhost})
+    return list_response(request, documents, is_paginated=True)
+
+
+@routes.add("GET", "queues/detailed")
+def list_detailed_queues(request: Request) -> Response:
+    """List queues, with `policy` and `operator_policy` even if they are null."""
+    documents = (_NO_POLICIES | document for document in _documents(request, request.user.vhosts))
+    return list_response(request, documents, is_paginated=True)
+
+
+@routes.add("GET", "queues/{vhost}/{name}")
+def get_queue(request: Request, vhost: str, name: str) -> Response:
+    """Return a queue with its consumers."""
+    row, statistics = fetch_queue(request.cluster, vhost, name), _statistics(request)
+    document = _NO_POLICIES | _document(request, row, statistics)
+    if statistics is not None:
+        document |= _client_details(request, row)
+    return item_response(request, document)
+
+
+@routes.add("GET", "queues/quorum/{vhost}/{name}/status", vhost_access="monitored")
+def get_replica_status(request: Request, vhost: str, name: str) -> Response:
+    """Return the Raft state of each replica of a queue."""
+    row = fetch_queue(request.cluster, vhost, name)
+    if row["type"] == "classic":
+        raise bad_request("classic_queue_not_supported")
+    return Response(replica_status(row))
+
+
+def _statistics(request: Request) -> QueueStatistics | None:
+    return None if request.flag("disable_stats") else QueueStatistics.for_request(request)
+
+
+def _documents(request: Request, vhosts: Collection[str]) -> Iterator[dict[str, Any]]:
+    rows, statistics = application_queues(request.cluster.snapshot()), _statistics(request)
+    return (_document(request, row, statistics) for row in rows if row["vhost"] in vhosts)
+
+
+def _document(request: Request, row: Row, statistics: QueueStatistics | None) -> dict[str, Any]:
+    document = queue_document(row, statistics)
+    if statistics is None and request.flag("enable_queue_totals"):
+        document |= queue_totals(row)
+    return document
+
+
+def _client_details(request: Request, row: Row) -> dict[str, Any]:
+    cluster = request.cluster
+    consumers = (
+        fetch_clients(cluster, api.ListClientDetails("consumers", vhost=row["vhost"], queue=row["name"]))
+        if row["consumers"]
+        else []
+    )
+    document: dict[str, Any] = {
+        "consumer_details": [consumer_document(consumer) for consumer in consumers],
+        "exclusive_consumer_tag": next(
+            (consumer["tag"] for consumer in consumers if consumer["exclusive"]), None
+        ),
+        "single_active_consumer_tag": next(
+            (consumer["tag"] for consumer in consumers if consumer["activity"] == "single_active"), None
+        ),
+        # RabbitMQ fills these lists only in the rates mode "detailed".
+        "incoming": [],
+        "deliveries": [],
+    }
+    if owner := declaration(row).get("owner"):
+        for connection in fetch_clients(cluster, api.ListClientDetails("connections", id=owner)):
+            document["owner_pid_details"] = connection_details(connection)
+    return document

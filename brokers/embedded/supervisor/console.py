@@ -1,0 +1,148 @@
+"""Start and stop the console's processes: the web server, Celery, the archiver, the collector and the watcher."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from brokers.embedded.supervisor.child import ProcessSpec, python_command
+from brokers.embedded.supervisor.fork_server import ForkServer
+from brokers.embedded.supervisor.home import Port
+from brokers.embedded.supervisor.sign_in_hint import describe_sign_in
+from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
+from brokers.environment import env
+
+WEB_STARTUP_TIMEOUT_S: Final = 60.0
+STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "archiver", "collector"))
+"""The console's processes in shutdown order. Those that accept new work stop first."""
+CONTAINER_STOP_TIMEOUT_S: Final = 4.0
+"""Docker kills a container 10 s after SIGTERM. The rest of that time belongs to the node, which stops last."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConsoleSettings:
+    """The Django settings that the supervisor needs. The preloader reports them."""
+
+    database: str
+    tasks_queue: str
+    backup_warning: str
+    """The reason why the console's database is not backed up, if any."""
+
+
+def web_address() -> Port:
+    """Return the console's address from ``MQ_HTTP_HOST`` and ``MQ_HTTP_PORT``. Raises ConfigError."""
+    return Port(env.MQ_HTTP_HOST, env.MQ_HTTP_PORT, "the console", "MQ_HTTP_PORT")
+
+
+class ConsoleProcesses:
+    """The console of ``home``, which needs no nodes on this machine. It also gets ``variables``."""
+
+    def __init__(
+        self, supervisor: Supervisor, home: Path, web: Port, variables: Mapping[str, str] | None = None
+    ) -> None:
+        self._supervisor = supervisor
+        self._home = home
+        self._web = web
+        variables = {
+            "DJANGO_SETTINGS_MODULE": "mqconsole.settings",
+            "MQ_HOME": str(home),
+            "MQ_HTTP_PORT": str(web.number),
+            **(variables or {}),
+        }
+        self._preloader = ForkServer(
+            supervisor, ProcessSpec("preloader", python_command("-m", "mqconsole.preloader"), variables)
+        )
+        self._settings: ConsoleSettings | None = None
+        self._is_admin_new = False
+
+    async def load(self) -> ConsoleSettings:
+        """Import the console and validate its settings, without using the database. Raises StartFailed."""
+        if self._settings is None:
+            self._settings = ConsoleSettings(**await self._preloader.start())
+        return self._settings
+
+    async def start(self) -> None:
+        """Migrate the database, create the admin user and start all processes. Raises StartFailed."""
+        settings = await self.load()
+        await self.run_command("migrate", "--no-input", "--verbosity", "0")
+        self._is_admin_new = "created" in await self.run_command("ensure_admin")
+        await self._start_web()
+        for spec in (
+            self._spec("worker", "mqconsole.celery_service", "worker", grace_period_s=20.0),
+            self._spec("beat", "mqconsole.celery_service", "beat"),
+            self._spec("archiver", "mqconsole", "archive", "run"),
+            self._spec("collector", "mqconsole", "collect"),
+            self._spec("watcher", "mqconsole", "watch"),
+        ):
+            await self._supervisor.start(spec)
+        if settings.backup_warning:
+            self._supervisor.report(settings.backup_warning)
+
+    async def stop(self, timeout_s: float | None = None) -> None:
+        """Stop the processes, and kill those that still run after ``timeout_s``. They cannot be started again."""
+        if timeout_s is not None:
+            for child in self._supervisor.children:
+                if any(child.spec.name in names for names in STOP_ORDER):
+                    asyncio.get_running_loop().call_later(timeout_s, child.kill)
+        for names in STOP_ORDER:
+            await self._supervisor.stop(*names)
+        await self._preloader.stop()
+
+    async def run_command(self, command: str, *args: str) -> str:
+        """Run an ``mqconsole`` command after ``load``, and return the end of its output. Raises StartFailed."""
+        return await self._supervisor.run_once(self._spec(command, "mqconsole", command, *args))
+
+    def format_banner(self, proxy_url: str | None = None) -> str:
+        """Return the lines that explain how to sign in. They may contain the password."""
+        proxied = f" and {proxy_url}" if proxy_url else ""
+        return (
+            f"  Console    http://{_display_host(self._web.host)}:{self._web.number}/{proxied}\n"
+            f"{describe_sign_in(self._home, self._is_admin_new)}"
+        )
+
+    def _spec(self, name: str, module: str, *args: str, grace_period_s: float = 15.0) -> ProcessSpec:
+        argv = python_command("-m", module, *args)
+        return ProcessSpec(name, argv, grace_period_s=grace_period_s, spawn=self._preloader.fork)
+
+    async def _start_web(self) -> None:
+        host, port = self._web.host, self._web.number
+        web = await self._supervisor.start(
+            self._spec(
+                "web",
+                *("daphne", "-b", host, "-p", str(port), "-v", "0"),
+                # After a restart, all open pages reconnect at once, and some wait longer than 5 s.
+                *("--websocket_connect_timeout", "60", "mqconsole.asgi:application"),
+            )
+        )
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + WEB_STARTUP_TIMEOUT_S
+        while not await _responds_to_http(host, port):
+            if web.crash_count:
+                raise StartFailed(f"the web server exited during startup:{last_lines(web)}")
+            if loop.time() > deadline:
+                raise StartFailed(
+                    f"the web server did not respond within {WEB_STARTUP_TIMEOUT_S:g} s:{last_lines(web)}"
+                )
+            await asyncio.sleep(0.1)
+
+
+def _display_host(host: str) -> str:
+    return "localhost" if host in ("127.0.0.1", "0.0.0.0", "::1", "::") else host  # noqa: S104  not bound
+
+
+async def _responds_to_http(host: str, port: int) -> bool:
+    """Return whether the server sends any HTTP response, regardless of its status code."""
+    try:
+        async with asyncio.timeout(10.0):
+            reader, writer = await asyncio.open_connection(host, port)
+            try:
+                writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+                return (await reader.readline()).startswith(b"HTTP/1.")
+            finally:
+                writer.transport.abort()
+    except (OSError, TimeoutError):
+        # The server is not listening yet; the caller retries.
+        return False

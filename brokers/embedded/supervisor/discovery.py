@@ -1,0 +1,91 @@
+"""Asks the machines in ``MQ_PEERS`` for their state."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+from brokers.embedded.engine import resolver
+from brokers.embedded.engine.config import local_address
+from brokers.embedded.engine.control.client import CONNECT_TIMEOUT_S, ControlClient, Endpoint
+from brokers.embedded.engine.control.discovery import parse_answer
+from brokers.embedded.engine.control.join_secret import JoinSecret
+from brokers.embedded.engine.control.protocol import DISCOVER, UNAVAILABLE, ControlError
+from brokers.embedded.engine.core.formation import Answer, Silent
+from brokers.embedded.engine.peer_list import Peer, PeerList
+
+_T = TypeVar("_T")
+
+
+async def in_daemon_thread(function: Callable[[], _T]) -> _T:
+    """Call ``function`` in a thread that does not delay the process's exit, as ``asyncio.to_thread`` would."""
+    future: Future[_T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return await asyncio.wrap_future(future)
+
+
+class Discovery:
+    """Polls the peers of the machine ``host``, whose cluster port is ``port``."""
+
+    def __init__(self, peers: PeerList, secret: JoinSecret, host: str, port: int) -> None:
+        self.peers = peers
+        self.secret = secret
+        self._me = Peer(host, port)
+        self._port = port
+        self.endpoints: dict[str, Endpoint] = {}
+        """The endpoint of each address in the latest result of ``ask_all``."""
+
+    @property
+    def settings(self) -> str:
+        """The peer list in a form that is equal on machines with equivalent settings."""
+        entries = ",".join(sorted(str(Peer(peer.host, peer.port or self._port)) for peer in self.peers.peers))
+        return f"{entries} (size {self.peers.size})"
+
+    async def ask_all(self) -> dict[str, Answer]:
+        """Return the answer of every peer, by address."""
+        targets = self.peers.peers
+        name, port = targets[0]
+        if self.peers.is_discovery_name or (len(targets) == 1 and name != self._me.host):
+            try:
+                addresses = await resolver.resolve(name)
+            except resolver.ResolutionError as error:
+                return {name: Silent(str(error))}
+            # Also with a size of 1: each machine that reached only itself would found a cluster.
+            if self.peers.is_discovery_name or len(addresses) > 1:
+                targets = tuple(Peer(address, port) for address in addresses)
+        self.endpoints = {str(peer): self._endpoint(peer) for peer in sorted(targets, key=str)}
+        answers = await asyncio.gather(*map(self._ask, self.endpoints.values()))
+        return dict(zip(self.endpoints, answers, strict=True))
+
+    async def ask(self, peer: Peer) -> Answer:
+        return await self._ask(self._endpoint(peer))
+
+    async def ask_own_node(self) -> Answer:
+        return await self.ask(self._me)
+
+    def _endpoint(self, peer: Peer) -> Endpoint:
+        port = peer.port or self._port
+        # This machine's own name may not resolve yet, or may lead to another machine that claims it.
+        address = local_address(peer.host) if Peer(peer.host, port) == self._me else peer.host
+        return Endpoint(peer.host, address, port)
+
+    async def _ask(self, endpoint: Endpoint) -> Answer:
+        client = ControlClient.for_applicant(endpoint, self.secret.key())
+        try:
+            return parse_answer(
+                await in_daemon_thread(lambda: client.call(DISCOVER, timeout=CONNECT_TIMEOUT_S))
+            )
+        except ControlError as error:
+            reason = error.text.rpartition(f"{endpoint}: ")[2] if error.code == UNAVAILABLE else error.text
+            return Silent(reason)

@@ -1,0 +1,134 @@
+"""``mqconsole cluster health``: liveness and readiness probes for container runtimes and service managers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.supervisor.home import HomeLock, LockHolder
+from brokers.environment import env
+
+RESPONSE_TIMEOUT_S: Final = 4.0
+CONSOLE_COMMAND: Final = "console run"
+FORMATION_STATUS_FILE: Final = "formation-status"
+"""In the cluster directory of a machine that has not joined yet: the reason why it waits."""
+_WILDCARD_TARGETS: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104  not bound
+
+
+class Unhealthy(Exception):
+    """A probe failed. The message gives the reason."""
+
+
+def check_live(home: Path) -> str:
+    """Return a status line, or raise ``Unhealthy`` if the supervisor is gone or one of its servers hangs.
+
+    A server whose port is closed is live: it is starting, or the supervisor restarts it. The result never depends
+    on other machines, because restarting a node that waits for its peers would prevent a full restart.
+    """
+    holder = _require_supervisor(home)
+    try:
+        if holder.command == CONSOLE_COMMAND:
+            _request_console_status()
+        else:
+            config = ClusterConfig.load(home)
+            for node in config.local_nodes:
+                ControlClient.from_config(config).send(api.Ping(), node=node.name, timeout=RESPONSE_TIMEOUT_S)
+    except CallTimeoutError as error:
+        raise Unhealthy(error.text) from error
+    except TimeoutError as error:
+        raise Unhealthy(f"the console did not respond within {RESPONSE_TIMEOUT_S:g} s") from error
+    except (ConfigError, ControlError, HTTPException, OSError):
+        return f"mqconsole {holder.command} is starting"
+    return f"mqconsole {holder.command} is running"
+
+
+def check_ready(home: Path, *, allow_data_loss: bool = False) -> str:
+    """Return a status line, or raise ``Unhealthy`` unless this machine's nodes serve clients and vote.
+
+    Data loss on any node also fails the check. Orchestrators pass ``allow_data_loss``, because a failed probe
+    takes a node's intact queues out of service, too.
+
+    For a console without nodes, check its web server instead. It stays ready while the cluster is down, when
+    operators need it most.
+    """
+    if _require_supervisor(home).command == CONSOLE_COMMAND:
+        return _check_console_ready()
+    try:
+        config = ClusterConfig.load(home)
+        control = ControlClient.from_config(config)
+        for node in config.local_nodes:
+            status = control.send(api.GetSnapshot(queues=False), node=node.name, timeout=RESPONSE_TIMEOUT_S)
+            own_row = next((row for row in status["nodes"] if row["name"] == node.name), None)
+            if own_row is None:
+                raise Unhealthy(f"{node.name} is not a member of the cluster")
+            if not allow_data_loss and (losses := describe_data_loss(status)):
+                raise Unhealthy("\n".join(losses))
+            _require_serving(parse_row(Node, own_row))
+    except ConfigError as error:
+        raise Unhealthy(_read_formation_status(home) or str(error)) from error
+    except ControlError as error:
+        raise Unhealthy(error.text) from error
+    return f"serving clients: {', '.join(node.name for node in config.local_nodes)}"
+
+
+def describe_data_loss(snapshot: Mapping[str, Any]) -> list[str]:
+    """Return a line for each replica that needs a record without an intact copy."""
+    return [
+        f"data loss on {node['name']}: {description}"
+        for node in snapshot["nodes"]
+        for description in node.get("data_loss", {}).values()
+    ]
+
+
+def _require_supervisor(home: Path) -> LockHolder:
+    try:
+        holder = HomeLock.holder(home)
+    except OSError as error:
+        raise Unhealthy(f"cannot read {home}: {error.strerror}; run this as the broker's user") from error
+    if holder is None:
+        raise Unhealthy(f"mqconsole is not running in {home}")
+    return holder
+
+
+def _read_formation_status(home: Path) -> str:
+    try:
+        return ClusterConfig.path(home).with_name(FORMATION_STATUS_FILE).read_text().strip()
+    except FileNotFoundError:
+        return ""
+
+
+def _require_serving(node: Node) -> None:
+    if node.announced_shutdown or not node.running:
+        raise Unhealthy(f"{node.name} is {node.status}")
+    if node.isolated:
+        raise Unhealthy(f"{node.name} cannot reach a majority of the cluster")
+    if node.catching_up:
+        # An orchestrator stops the next machine as soon as this one is ready.
+        raise Unhealthy(f"{node.name} is catching up: some of its replicas do not vote yet")
+
+
+def _check_console_ready() -> str:
+    try:
+        status = _request_console_status()
+    except (HTTPException, OSError) as error:
+        raise Unhealthy(f"the console does not respond: {error}") from error
+    # MQ_ALLOWED_HOSTS may exclude the probe's host name, so a client error also shows a working server.
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        raise Unhealthy(f"the console responded with status {status}")
+    return "the console is serving"
+
+
+def _request_console_status() -> int:
+    host, port = env.MQ_HTTP_HOST, env.MQ_HTTP_PORT
+    with closing(HTTPConnection(_WILDCARD_TARGETS.get(host, host), port, RESPONSE_TIMEOUT_S)) as connection:
+        connection.request("GET", "/healthz", headers={"Host": "localhost"})
+        return connection.getresponse().status

@@ -1,0 +1,155 @@
+"""``mqconsole cluster prepare-stop``: wait until the cluster can spare this machine, then transfer leaderships.
+
+The nodes do not enter maintenance mode, which would outlast their restart. They only report that they are about to
+stop, so that machines that are stopped concurrently take turns.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Set
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.rows import Node, Replica, parse_row
+from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
+
+POLL_INTERVAL_S: Final = 0.5
+TRANSFER_TIMEOUT_S: Final = 10.0
+MAX_LISTED_GROUPS: Final = 3
+
+
+class StillNeeded(Exception):
+    """The wait timed out. The message names the queues that need this machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    """The effect of stopping some nodes now."""
+
+    critical: tuple[str, ...] = ()
+    """The Raft groups that would lose their majority, but will not once their other replicas have caught up."""
+    skip_reason: str = ""
+    """The reason why neither waiting nor transferring leaderships can help."""
+
+
+def assess_stop(snapshot: Mapping[str, Any], stopping: Set[str]) -> Assessment:
+    """Assess stopping the nodes named ``stopping``, from a snapshot of the control API."""
+    nodes = [parse_row(Node, row) for row in snapshot["nodes"]]
+    names, others = {node.name for node in nodes}, [node for node in nodes if node.name not in stopping]
+    if not others:
+        return Assessment(skip_reason="the cluster has no other machine")
+    if snapshot["metadata"]["state"] == "no-quorum":
+        return Assessment(skip_reason="the cluster has no majority")
+    if all(_is_leaving(node) or node.state == "down" for node in others):
+        return Assessment(skip_reason="all nodes are stopping")
+    own_turn = min(_turn(node) for node in nodes if node.name in stopping) if names & stopping else None
+    available = {
+        node.name
+        for node in others
+        # ``catching_up`` also covers the replicas of delayed exchanges, which the snapshot does not list.
+        if node.running and not (node.announced_shutdown or node.repairing or node.catching_up)
+        if own_turn is None or node.stop_requested_at is None or _turn(node) > own_turn
+    }
+    critical = []
+    if _must_wait(names, snapshot["metadata"]["voters"], available, stopping):
+        critical.append("the cluster metadata")
+    for queue in snapshot["queues"]:
+        replicas = [parse_row(Replica, row) for row in queue["replicas"]]
+        voters = [replica.node for replica in replicas if replica.role != "learner"]
+        current = available & {replica.node for replica in replicas if _is_caught_up(replica)}
+        if queue["state"] != "no-quorum" and _must_wait(
+            {r.node for r in replicas}, voters, current, stopping
+        ):
+            critical.append(f"queue {queue['name']!r} in vhost {queue['vhost']!r}")
+    return Assessment(tuple(critical))
+
+
+def _is_leaving(node: Node) -> bool:
+    return bool(node.announced_shutdown) or node.stop_requested_at is not None
+
+
+def _turn(node: Node) -> tuple[float, int]:
+    """Return the sort key of a node among those that are about to stop: the earliest request goes first."""
+    return node.stop_requested_at or float("inf"), node.id
+
+
+def _is_caught_up(replica: Replica) -> bool:
+    lag = replica.behind
+    return replica.role in ("leader", "follower") and lag is not None and lag <= MAX_CAUGHT_UP_LAG
+
+
+def _must_wait(members: Set[str], voters: Collection[str], available: Set[str], stopping: Set[str]) -> bool:
+    """Return whether a group needs ``stopping`` for its majority now, but would not with all members available."""
+    can_spare = 2 * len(members - stopping) > len(members)
+    is_spared = 2 * sum(voter in available for voter in voters) > len(voters)
+    return can_spare and not is_spared and not stopping.isdisjoint(voters)
+
+
+def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) -> None:
+    """Wait until this machine's nodes can stop without costing a majority, then transfer their leaderships.
+
+    Raises ``StillNeeded`` after ``timeout_s``. Succeeds at once if the nodes are not running.
+    """
+    try:
+        config = ClusterConfig.load(home)
+        control, names = ControlClient.from_config(config), {node.name for node in config.local_nodes}
+        reason = (
+            _wait_until_spared(control, names, timeout_s, report) if names else "this machine has no node"
+        )
+        if reason:
+            report(f"not waiting: {reason}")
+            return
+        deadline = time.monotonic() + TRANSFER_TIMEOUT_S
+        while (pending := _announce(control, names, transfer=True)) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S / 5)
+    except ConfigError as error:
+        report(f"not waiting: {error}")
+    except ControlError as error:
+        report(f"not waiting: {error.text}")
+    else:
+        note = f"; leadership transfers still in progress: {pending}" if pending else ""
+        report(f"ready to stop: {', '.join(sorted(names))}{note}")
+
+
+def _wait_until_spared(
+    control: ControlClient, names: Set[str], timeout_s: float, report: Callable[[str], None]
+) -> str:
+    """Return the reason for not waiting, or an empty string once the nodes can be spared."""
+    deadline, reported = time.monotonic() + timeout_s, ""
+    while True:
+        try:
+            _announce(control, names)
+            # Sleep first, so that the announcements of machines that are stopped concurrently have arrived.
+            time.sleep(POLL_INTERVAL_S)
+            assessment = assess_stop(control.send(api.GetSnapshot(), node=min(names)), names)
+        except CallTimeoutError as error:
+            # Unlike a node that is not running, a slow one may be what keeps the majority.
+            if time.monotonic() >= deadline:
+                raise StillNeeded(
+                    f"cannot tell whether this machine is still needed: {error.text}"
+                ) from error
+            continue
+        if not assessment.critical:
+            return assessment.skip_reason
+        groups = ", ".join(assessment.critical[:MAX_LISTED_GROUPS])
+        if (unlisted := len(assessment.critical) - MAX_LISTED_GROUPS) > 0:
+            groups += f" and {unlisted} more"
+        if time.monotonic() >= deadline:
+            raise StillNeeded(
+                f"after {timeout_s:g} s, this machine is still needed for the majority of {groups}; "
+                "start the other nodes and let them catch up (see 'mqconsole cluster status')"
+            )
+        if groups != reported:
+            report(f"waiting for the other replicas of {groups}")
+            reported = groups
+
+
+def _announce(control: ControlClient, names: Set[str], *, transfer: bool = False) -> int:
+    """Announce the stop on each node. Return the number of leadership transfers in progress."""
+    return sum(control.send(api.PrepareStop(transfer), node=name)["pending"] for name in names)

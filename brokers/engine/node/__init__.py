@@ -1,4 +1,0 @@
-"""The components of a node: scheduler, AMQP listeners, peer links and queue replicas.
-
-``brokers.engine`` defines the terms used here, such as group, position, link, turn and tick.
-"""

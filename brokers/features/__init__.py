@@ -1,0 +1,1 @@
+"""The console's features. Each package has its operations, views and URLs."""

@@ -1,0 +1,793 @@
+"""Operations on virtual hosts, broker users and permissions. Passwords are never stored with an operation."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import NotFound
+from brokers.adapters.interfaces.administration import Permission, TopicPermission, User, VHost
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
+from brokers.framework.operations.base import (
+    AccessOperation,
+    Plan,
+    PreconditionFailed,
+    Report,
+    current_secret,
+    refuse_if,
+)
+from brokers.framework.operations.bulk import unknown_count_warnings
+from brokers.framework.operations.parameters import (
+    Name,
+    Names,
+    NonNegativeInt,
+    Parameters,
+    Secret,
+    VHostParameters,
+)
+from brokers.framework.operations.readback import FinalProblem, differences, format_value, still_exists
+from brokers.utils.statistics import total
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
+from brokers.utils.translatable import gettext as _
+
+LIMITS: Final = ("max-connections", "max-queues")
+USER_LIMITS: Final = ("max-connections", "max-channels")
+MAX_USER_LIMIT: Final = 1_000_000
+UserLimit = Literal["max-connections", "max-channels"]
+QUEUE_TYPES: Final = ("classic", "quorum", "stream")
+VHOST_FIELDS: Final = ("description", "tags", "default_queue_type", "tracing")
+PERMISSION_PATTERNS: Final = ("configure", "write", "read")
+TOPIC_PATTERNS: Final = ("write", "read")
+
+
+def find_vhost(cluster: Cluster, name: str) -> VHost | None:
+    return next((vhost for vhost in cluster.administration().vhosts() if vhost.name == name), None)
+
+
+class SetVHostParameters(VHostParameters):
+    description: Name | None = Field(default=None, description="Description of the virtual host.")
+    tags: Names | None = Field(default=None, description="Tags of the virtual host.")
+    default_queue_type: Literal["classic", "quorum", "stream"] | None = Field(
+        default=None, description="Type of queues that are declared without x-queue-type."
+    )
+    limits: dict[str, NonNegativeInt | None] = Field(
+        default={}, description="Limits to set (max-connections, max-queues). Null removes a limit."
+    )
+    tracing: bool | None = Field(default=None, description="Enable the firehose tracer.")
+
+
+def _merge_limits(before: Mapping[str, int], changes: Mapping[str, int | None]) -> dict[str, int]:
+    return {name: limit for name, limit in {**before, **changes}.items() if limit is not None}
+
+
+def _vhost_changes(before: VHost, params: SetVHostParameters) -> dict[str, Any]:
+    """Return the new values of the virtual host settings and limits that ``params`` change, by name."""
+    given = params.model_dump(include=set(VHOST_FIELDS), exclude_none=True)
+    given |= params.limits
+    current = {
+        **{field: getattr(before, field) for field in VHOST_FIELDS},
+        "tags": list(before.tags),
+        **before.limits,
+    }
+    return {name: value for name, value in given.items() if value != current.get(name)}
+
+
+class SetVHost(AccessOperation[SetVHostParameters]):
+    """Creates or updates a virtual host. Omitted fields and limits are kept; a limit of None is removed."""
+
+    name: ClassVar[str] = "set-vhost"
+    title = gettext_lazy("Set virtual host")
+    parameter_model = SetVHostParameters
+    target_template = "{vhost}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SetVHostParameters
+    ) -> Plan[SetVHostParameters]:
+        before = find_vhost(cluster, params.vhost)
+        lines = [
+            _("Virtual host %s will be created. No user has permissions in it yet.") % params.vhost
+            if before is None
+            else _("Virtual host %s will be updated. Its contents are not affected.") % params.vhost
+        ]
+        changes = _vhost_changes(before or VHost(params.vhost), params)
+        lines += [
+            _("%s will be removed.") % name
+            if value is None
+            else _("%(name)s will be set to %(value)s.") % {"name": name, "value": format_value(value)}
+            for name, value in changes.items()
+        ]
+        warnings = []
+        if before is not None:
+            lines.append(_("All other settings stay unchanged.") if changes else _("Nothing will change."))
+        if "default_queue_type" in changes:
+            refuse_if(cluster.unsupported_capabilities.get("default_queue_type", ""))
+            if before is not None and before.queues:
+                warnings.append(
+                    _(
+                        "Existing queues keep their type. A client that declares one of them without x-queue-type "
+                        "can be refused with 406 PRECONDITION_FAILED if its type differs from the new default."
+                    )
+                )
+        for limit, used in (("max-connections", "connections"), ("max-queues", "queues")):
+            maximum = changes.get(limit)
+            if before is not None and maximum is not None and getattr(before, used) > maximum:
+                warnings.append(
+                    _(
+                        "Current usage (%(count)d) exceeds the new %(limit)s limit of %(maximum)d. Nothing is "
+                        "closed or deleted, but requests beyond the limit will be refused."
+                    )
+                    % {"count": getattr(before, used), "limit": limit, "maximum": maximum}
+                )
+        if changes.get("tracing"):
+            warnings.append(
+                _(
+                    "Every published and delivered message will be copied to amq.rabbitmq.trace, which "
+                    "roughly doubles the load. Disable tracing when you are done."
+                )
+            )
+        return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params)
+
+    def run(self, cluster: Cluster, params: SetVHostParameters, report: Report) -> dict[str, Any]:
+        administration, name = cluster.administration(), params.vhost
+        before = find_vhost(cluster, name)
+        current = before or VHost(name)
+        changes = _vhost_changes(current, params)
+        fields: dict[str, Any] = {field: changes.pop(field) for field in VHOST_FIELDS if field in changes}
+        metadata = {field: value for field, value in fields.items() if field != "tracing"}
+        if metadata or before is None:
+            administration.set_vhost(name, **metadata)
+        if changes:
+            administration.set_limits(name, changes)
+        if "tracing" in fields:
+            administration.set_tracing(name, fields["tracing"])
+        # The read-back also covers the fields that must not have changed. RabbitMQ fills in an unset queue type.
+        unchanged: dict[str, Any] = {
+            field: getattr(current, field) for field in (*VHOST_FIELDS, "is_protected")
+        }
+        if not current.default_queue_type:
+            del unchanged["default_queue_type"]
+        expected = {**unchanged, **fields, "limits": _merge_limits(current.limits, changes)}
+        return {"vhost": name, "new": before is None, "settings": expected}
+
+    def verify_result(
+        self, cluster: Cluster, params: SetVHostParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return differences(params.vhost, find_vhost(cluster, params.vhost), result["settings"])
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = _("Created virtual host %s.") if result["new"] else _("Updated virtual host %s.")
+        return text % str(result["vhost"])
+
+
+class DeleteVHost(AccessOperation[VHostParameters]):
+    """Deletes a virtual host and everything in it."""
+
+    name: ClassVar[str] = "delete-vhost"
+    title = gettext_lazy("Delete virtual host")
+    parameter_model = VHostParameters
+    target_template = "{vhost}"
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: VHostParameters) -> Plan[VHostParameters]:
+        name = params.vhost
+        vhost = find_vhost(cluster, name)
+        if vhost is None:
+            raise NotFound(_("Virtual host %s does not exist.") % name)
+        if vhost.is_protected:
+            raise PreconditionFailed(
+                _(
+                    "The virtual host %(name)s is protected from deletion. To remove the protection, run on a "
+                    "RabbitMQ node: rabbitmqctl disable_vhost_deletion_protection %(argument)s"
+                )
+                % {"name": name, "argument": shlex.quote(name)}
+            )
+        queues = [queue for queue in cluster.snapshot().queues if queue.vhost == name]
+        messages = total(queue.messages for queue in queues)
+        lines = (
+            format_plural(
+                "%(count)s queue will be deleted with all of its messages (currently %(messages)s).",
+                "%(count)s queues will be deleted with all of their messages (currently %(messages)s).",
+                len(queues),
+                messages=_("unknown") if messages is None else f"{messages:,}",
+            ),
+            _("Its exchanges, bindings, policies, permissions and limits will also be deleted."),
+            format_plural(
+                "%(count)s connection to it will be closed.",
+                "%(count)s connections to it will be closed.",
+                vhost.connections,
+            ),
+        )
+        warnings = (
+            _("This cannot be undone, except by restoring an earlier backup."),
+            *unknown_count_warnings(queues),
+        )
+        basis = {"queues": sorted([queue.name, queue.group] for queue in queues)}
+        return Plan(lines, warnings, basis, params)
+
+    def run(self, cluster: Cluster, params: VHostParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().delete_vhost(params.vhost)
+        return {"vhost": params.vhost}
+
+    def verify_result(
+        self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(params.vhost, find_vhost(cluster, params.vhost))
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Deleted virtual host %s.") % str(result["vhost"])
+
+
+ADMINISTRATOR = "administrator"
+
+
+def find_user(cluster: Cluster, name: str) -> User | None:
+    return next((user for user in cluster.administration().users() if user.name == name), None)
+
+
+def require_user(cluster: Cluster, name: str) -> User:
+    """Return the broker user, or raise ``NotFound``."""
+    user = find_user(cluster, name)
+    if user is None:
+        raise NotFound(_("User %s does not exist.") % name)
+    return user
+
+
+class UserParameters(Parameters):
+    user: Name = Field(description="Name of the broker user.")
+
+
+class SetBrokerUserParameters(UserParameters):
+    tags: Names | None = Field(default=None, description="Tags of the user. Omit to keep the current tags.")
+    new: bool = Field(default=False, description="Create the user instead of updating it.")
+    password: Secret = Field(default=None, description="New password. It is never stored or logged.")
+
+    @property
+    def has_password(self) -> bool:
+        return self.password is not None
+
+
+class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
+    """Creates or updates a broker user. Omitted tags and an omitted password stay unchanged.
+
+    The stored parameter ``password`` only records whether one is set; see ``with_secret``.
+    """
+
+    name: ClassVar[str] = "set-broker-user"
+    title = gettext_lazy("Set broker user")
+    parameter_model = SetBrokerUserParameters
+    target_template = "{user}"
+    verify_timeout_s = CLOSE_TIMEOUT_S
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SetBrokerUserParameters
+    ) -> Plan[SetBrokerUserParameters]:
+        before = find_user(cluster, params.user)
+        if params.new and before is not None:
+            raise PreconditionFailed(
+                _("User %s already exists. Edit the existing user instead.") % params.user
+            )
+        if not params.new and before is None:
+            raise NotFound(_("User %s does not exist.") % params.user)
+        if params.tags is None:
+            params = params.replace(tags=before.tags if before else [])
+        return Plan(
+            tuple(_plan_lines(before, params)),
+            tuple(_plan_warnings(before, params)),
+            {"tags": None if before is None else list(before.tags)},
+            params,
+        )
+
+    def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> dict[str, Any]:
+        administration, name = cluster.administration(), params.user
+        password = current_secret() if params.has_password else None
+        before = find_user(cluster, name)
+        replaces_password = before is not None and password is not None
+        old_hash = administration.password_hash(name) if replaces_password else None
+        connections = _connection_ids(cluster, name) if replaces_password else []
+        new = administration.set_user(name, password=password, tags=params.tags)
+        # The hash is compared here because it must not be stored with the result.
+        has_old_password = replaces_password and administration.password_hash(name) == old_hash
+        if has_old_password:
+            connections = []
+        for connection in connections:  # RabbitMQ keeps them open after a password change.
+            _close(cluster, connection)
+        return {
+            "user": name,
+            "new": new,
+            "password": params.has_password,
+            "has_old_password": has_old_password,
+            "connections": connections,
+            "settings": {
+                "tags": params.tags,
+                "has_password": password is not None or (before is not None and before.has_password),
+                "limits": dict(before.limits) if before else {},
+            },
+        }
+
+    def verify_result(
+        self, cluster: Cluster, params: SetBrokerUserParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        yield from differences(params.user, find_user(cluster, params.user), result["settings"])
+        if result["has_old_password"]:
+            yield FinalProblem(_("The user %s still has the old password.") % params.user)
+        yield from still_open_problems(cluster, params.user, result["connections"])
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        if result["new"]:
+            return _("Created user %s.") % str(result["user"])
+        if result["password"]:
+            return _("Updated user %s and set a new password.") % str(result["user"])
+        return _("Updated user %s.") % str(result["user"])
+
+
+def _plan_lines(before: User | None, params: SetBrokerUserParameters) -> Iterator[str]:
+    if before is None:
+        yield (
+            _("User %s will be created. It has no access until you grant it permissions in a virtual host.")
+            % params.user
+        )
+    tags = ", ".join(params.tags or ()) or _("none")
+    if before is None or set(before.tags) != set(params.tags or ()):
+        yield _("Tags: %s.") % tags
+    if before is not None and params.has_password:
+        yield _("The password will be replaced. The old password will stop working.")
+        yield format_plural(
+            "%(count)s open connection will be closed. Its client must reconnect with the new password.",
+            "%(count)s open connections will be closed. Their clients must reconnect with the new password.",
+            before.connections,
+        )
+    if before is not None and not params.has_password and set(before.tags) == set(params.tags or ()):
+        yield _("Nothing will change.")
+
+
+def _plan_warnings(before: User | None, params: SetBrokerUserParameters) -> Iterator[str]:
+    was_administrator = before is not None and ADMINISTRATOR in before.tags
+    if ADMINISTRATOR in (params.tags or ()) and not was_administrator:
+        yield _("The administrator tag gives this user full control of the broker.")
+    if was_administrator and ADMINISTRATOR not in (params.tags or ()):
+        yield _("The user will no longer be an administrator.")
+
+
+class SetUserLimitsParameters(UserParameters):
+    limits: dict[UserLimit, Annotated[int, Field(ge=0, le=MAX_USER_LIMIT)] | None] = Field(
+        description="Limits to set (max-connections, max-channels). Null removes a limit."
+    )
+
+    def changes(self) -> dict[str, int | None]:
+        return {str(limit): value for limit, value in self.limits.items()}
+
+
+class SetUserLimits(AccessOperation[SetUserLimitsParameters]):
+    """Sets a broker user's connection and channel limits. None removes a limit; omitted limits stay unchanged."""
+
+    name: ClassVar[str] = "set-user-limits"
+    title = gettext_lazy("Set user limits")
+    success_message = gettext_noop("The limits of user %(user)s were saved.")
+    parameter_model = SetUserLimitsParameters
+    target_template = "{user}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SetUserLimitsParameters
+    ) -> Plan[SetUserLimitsParameters]:
+        user = require_user(cluster, params.user)
+        after = {**user.limits, **params.changes()}
+        labels, unlimited = (_("Max connections"), _("Max channels")), _("no limit")
+        lines = tuple(
+            f"{label}: {unlimited if after.get(limit) is None else format(after[limit], ',')}"
+            for label, limit in zip(labels, USER_LIMITS, strict=True)
+        )
+        warnings = []
+        if 0 in after.values():
+            warnings.append(_("A limit of 0 refuses every new connection or channel of this user."))
+        if (
+            max_connections := after.get("max-connections")
+        ) is not None and user.connections > max_connections:
+            warnings.append(_("The user has more connections than the limit allows. They stay open."))
+        return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params)
+
+    def run(self, cluster: Cluster, params: SetUserLimitsParameters, report: Report) -> dict[str, Any]:
+        name, limits = params.user, params.changes()
+        before = require_user(cluster, name).limits
+        changes = {limit: value for limit, value in limits.items() if value != before.get(limit)}
+        if changes:
+            cluster.administration().set_user_limits(name, changes)
+        return {"user": name, "limits": _merge_limits(before, changes)}
+
+    def verify_result(
+        self, cluster: Cluster, params: SetUserLimitsParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return differences(params.user, find_user(cluster, params.user), {"limits": result["limits"]})
+
+
+class DeleteBrokerUser(AccessOperation[UserParameters]):
+    """Deletes a broker user and closes its connections."""
+
+    name: ClassVar[str] = "delete-broker-user"
+    title = gettext_lazy("Delete broker user")
+    parameter_model = UserParameters
+    target_template = "{user}"
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
+        broker_user = require_user(cluster, params.user)
+        lines = (
+            _("User %s and all of its permissions will be deleted.") % broker_user.name,
+            format_plural(
+                "%(count)s connection will be closed. Its client will not be able to reconnect.",
+                "%(count)s connections will be closed. Their clients will not be able to reconnect.",
+                broker_user.connections,
+            ),
+            _("Queues and messages are not affected."),
+        )
+        others = [user for user in cluster.administration().users() if user.name != broker_user.name]
+        warnings = (
+            ()
+            if any(ADMINISTRATOR in user.tags for user in others)
+            else (_("No other user of the broker is an administrator."),)
+        )
+        return Plan(lines, warnings, {"user": broker_user.name, "tags": list(broker_user.tags)}, params)
+
+    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().delete_user(params.user)
+        return {"user": params.user}
+
+    def verify_result(
+        self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(params.user, find_user(cluster, params.user))
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Deleted user %s.") % str(result["user"])
+
+
+class DisableBrokerUser(AccessOperation[UserParameters]):
+    """Clears a broker user's password and closes its connections."""
+
+    name: ClassVar[str] = "disable-broker-user"
+    title = gettext_lazy("Disable broker user")
+    verify_timeout_s = CLOSE_TIMEOUT_S
+    parameter_model = UserParameters
+    target_template = "{user}"
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
+        user = require_user(cluster, params.user)
+        if not user.has_password:
+            raise PreconditionFailed(
+                _("User %s has no password, so password authentication is already disabled.") % user.name
+            )
+        lines = (
+            _(
+                "The password of user %s will be cleared. Clients cannot authenticate with a "
+                "password until a new one is set."
+            )
+            % user.name,
+            format_plural(
+                "%(count)s connection will be closed.",
+                "%(count)s connections will be closed.",
+                user.connections,
+            ),
+            _("The user's permissions and tags are kept."),
+            _(
+                "Clients with a certificate for this user can still authenticate. Clear the user's "
+                "permissions to block them."
+            ),
+        )
+        others = (other for other in cluster.administration().users() if other.name != user.name)
+        is_last_administrator = ADMINISTRATOR in user.tags and not any(
+            ADMINISTRATOR in other.tags and other.has_password for other in others
+        )
+        warnings = (_("No other user of the broker is an administrator."),) if is_last_administrator else ()
+        return Plan(lines, warnings, {"user": user.name}, params)
+
+    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
+        before, connections = require_user(cluster, params.user), _connection_ids(cluster, params.user)
+        cluster.administration().clear_password(before.name)
+        expected = {"has_password": False, "tags": list(before.tags), "limits": dict(before.limits)}
+        return {"user": before.name, "connections": connections, "settings": expected}
+
+    def verify_result(
+        self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        yield from differences(params.user, find_user(cluster, params.user), result["settings"])
+        yield from still_open_problems(cluster, params.user, result["connections"])
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Disabled user %s.") % str(result["user"])
+
+
+class SignOutBrokerUser(AccessOperation[UserParameters]):
+    """Closes all connections of a broker user."""
+
+    name: ClassVar[str] = "close-user-connections"
+    title = gettext_lazy("Close user connections")
+    parameter_model = UserParameters
+    target_template = "{user}"
+    required_capability = "close_connection"
+    verify_timeout_s = CLOSE_TIMEOUT_S
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: UserParameters) -> Plan[UserParameters]:
+        user = require_user(cluster, params.user)
+        if not user.connections:
+            raise PreconditionFailed(_("User %s has no open connections.") % user.name)
+        lines = (
+            format_plural(
+                "%(count)s connection of user %(user)s will be closed.",
+                "%(count)s connections of user %(user)s will be closed.",
+                user.connections,
+                user=user.name,
+            ),
+            _("Unacked messages will be requeued and redelivered."),
+        )
+        warnings = (_("Most clients reconnect immediately. Disable the user to prevent this."),)
+        return Plan(lines, warnings, {"user": user.name}, params)
+
+    def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
+        connections = _connection_ids(cluster, params.user)
+        closed = 0
+        for number, connection in enumerate(connections):
+            report(100 * number // len(connections), _("closing connections of %s") % params.user)
+            closed += _close(cluster, connection)
+        return {"user": params.user, "closed": closed, "connections": connections}
+
+    def verify_result(
+        self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_open_problems(cluster, params.user, result["connections"])
+
+    def has_partial_success(
+        self, params: UserParameters, result: Mapping[str, Any], problems: Sequence[str]
+    ) -> bool:
+        return len(problems) < len(result["connections"])
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return format_plural(
+            "Closed %(count)s connection of user %(user)s.",
+            "Closed %(count)s connections of user %(user)s.",
+            result["closed"],
+            user=result["user"],
+        )
+
+
+def _connection_ids(cluster: Cluster, user: str) -> list[str]:
+    return [connection.id for connection in open_connections(cluster, user)]
+
+
+def _close(cluster: Cluster, connection: str) -> bool:
+    """Close a connection, and return False if it has already ended."""
+    try:
+        cluster.clients().close(connection, _("closed by an operator"))
+    except NotFound:
+        return False
+    return True
+
+
+MATCH_ALL_PATTERN = ".*"
+
+
+class PermissionParameters(UserParameters):
+    vhost: Name = Field(
+        title=gettext_noop("Virtual host"), description=gettext_noop("Name of the virtual host.")
+    )
+
+
+class SetPermissionParameters(PermissionParameters):
+    configure: Name | None = Field(
+        default=None,
+        title=gettext_noop("Configure"),
+        description=gettext_noop(
+            "Regular expression for the resources that the user can declare and delete."
+        ),
+    )
+    write: Name | None = Field(
+        default=None,
+        title=gettext_noop("Write"),
+        description=gettext_noop("Regular expression for the resources that the user can write to."),
+    )
+    read: Name | None = Field(
+        default=None,
+        title=gettext_noop("Read"),
+        description=gettext_noop("Regular expression for the resources that the user can read from."),
+    )
+
+
+class TopicPermissionParameters(PermissionParameters):
+    exchange: Name = Field(
+        title=gettext_noop("Topic exchange"), description=gettext_noop("Name of the topic exchange.")
+    )
+
+
+class SetTopicPermissionParameters(TopicPermissionParameters):
+    write: Name | None = Field(
+        default=None,
+        title=gettext_noop("Write"),
+        description=gettext_noop("Regular expression for the routing keys that the user can publish with."),
+    )
+    read: Name | None = Field(
+        default=None,
+        title=gettext_noop("Read"),
+        description=gettext_noop("Regular expression for the routing keys that the user can bind with."),
+    )
+
+
+AnyPermission = TypeVar("AnyPermission", bound=PermissionParameters)
+
+
+def _require_user_and_vhost(cluster: Cluster, params: PermissionParameters) -> None:
+    require_user(cluster, params.user)
+    if find_vhost(cluster, params.vhost) is None:
+        raise NotFound(_("Virtual host %s does not exist.") % params.vhost)
+
+
+def _describe_pattern(pattern: str | None) -> str:
+    if not pattern:
+        return _("none")
+    return _("everything") if pattern == MATCH_ALL_PATTERN else _("names matching %s") % pattern
+
+
+def _patterns(permission: Permission | TopicPermission | None, names: Iterable[str]) -> list[str] | None:
+    return None if permission is None else [getattr(permission, name) for name in names]
+
+
+def _with_omitted_patterns(
+    params: AnyPermission, before: Permission | TopicPermission | None, names: Sequence[str]
+) -> AnyPermission:
+    """Fill in the patterns that ``params`` omit from the existing permission."""
+    omitted = [name for name in names if getattr(params, name) is None]
+    if omitted and before is None:
+        raise PreconditionFailed(
+            _("A new permission needs all of its patterns. Specify: %s.") % ", ".join(omitted)
+        )
+    return params.replace(**{name: getattr(before, name) for name in omitted})
+
+
+def _find_permission(cluster: Cluster, params: PermissionParameters) -> Permission | None:
+    return next(iter(cluster.administration().permissions(user=params.user, vhost=params.vhost)), None)
+
+
+class SetPermission(AccessOperation[SetPermissionParameters]):
+    """Sets a user's configure, write and read patterns in a virtual host. Omitted patterns stay unchanged."""
+
+    name: ClassVar[str] = "set-permission"
+    title = gettext_lazy("Set permission")
+    success_message = gettext_noop("Set the permissions of %(user)s in %(vhost)s.")
+    parameter_model = SetPermissionParameters
+    target_template = "{user} in {vhost}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SetPermissionParameters
+    ) -> Plan[SetPermissionParameters]:
+        _require_user_and_vhost(cluster, params)
+        before = _find_permission(cluster, params)
+        params = _with_omitted_patterns(params, before, PERMISSION_PATTERNS)
+        lines = [
+            _("%(user)s will be able to connect to virtual host %(vhost)s.") % dict(params),
+            _("Configure (declare and delete): %s.") % _describe_pattern(params.configure),
+            _("Write (publish and bind to): %s.") % _describe_pattern(params.write),
+            _("Read (consume and bind from): %s.") % _describe_pattern(params.read),
+        ]
+        if before is not None:
+            lines.append(
+                _("This replaces: configure “%(configure)s”, write “%(write)s”, read “%(read)s”.")
+                % {"configure": before.configure, "write": before.write, "read": before.read}
+            )
+        basis = {"before": _patterns(before, PERMISSION_PATTERNS)}
+        return Plan(tuple(lines), (), basis, params)
+
+    def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().set_permission(Permission(**params.public_values()))
+        return {"user": params.user, "vhost": params.vhost}
+
+    def verify_result(
+        self, cluster: Cluster, params: SetPermissionParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return differences(self.target(params), _find_permission(cluster, params), params.public_values())
+
+
+class ClearPermission(AccessOperation[PermissionParameters]):
+    """Removes a user's permissions in a virtual host."""
+
+    name: ClassVar[str] = "clear-permission"
+    title = gettext_lazy("Clear permission")
+    success_message = gettext_noop("Cleared the permissions of %(user)s in %(vhost)s.")
+    parameter_model = PermissionParameters
+    target_template = "{user} in {vhost}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: PermissionParameters
+    ) -> Plan[PermissionParameters]:
+        _require_user_and_vhost(cluster, params)
+        permissions = cluster.administration().permissions(user=params.user, vhost=params.vhost)
+        if not permissions:
+            raise NotFound(_("%(user)s has no permissions in %(vhost)s.") % dict(params))
+        return Plan(
+            (_("%(user)s will no longer be able to connect to virtual host %(vhost)s.") % dict(params),),
+            (_("Clients that connect to this virtual host as this user will be refused."),),
+            {"before": _patterns(permissions[0], PERMISSION_PATTERNS)},
+            params,
+        )
+
+    def run(self, cluster: Cluster, params: PermissionParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().clear_permission(params.user, params.vhost)
+        return {"user": params.user, "vhost": params.vhost}
+
+    def verify_result(
+        self, cluster: Cluster, params: PermissionParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(self.target(params), _find_permission(cluster, params))
+
+
+class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
+    """Sets a user's write and read routing key patterns on a topic exchange. Omitted patterns stay unchanged."""
+
+    name: ClassVar[str] = "set-topic-permission"
+    title = gettext_lazy("Set topic permission")
+    success_message = gettext_noop(
+        "Set the topic permissions of %(user)s on exchange %(exchange)s in %(vhost)s."
+    )
+    parameter_model = SetTopicPermissionParameters
+    target_template = "{user} at {exchange} in {vhost}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SetTopicPermissionParameters
+    ) -> Plan[SetTopicPermissionParameters]:
+        _require_user_and_vhost(cluster, params)
+        before = _find_topic_permission(cluster, params)
+        params = _with_omitted_patterns(params, before, TOPIC_PATTERNS)
+        lines = (
+            _("%(user)s will be restricted on topic exchange %(exchange)s in %(vhost)s.") % dict(params),
+            _("Routing keys allowed for publishing: %s.") % _describe_pattern(params.write),
+            _("Routing keys allowed for binding: %s.") % _describe_pattern(params.read),
+        )
+        basis = {"before": _patterns(before, TOPIC_PATTERNS)}
+        return Plan(lines, (), basis, params)
+
+    def run(self, cluster: Cluster, params: SetTopicPermissionParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().set_topic_permission(TopicPermission(**params.public_values()))
+        return {"user": params.user, "vhost": params.vhost, "exchange": params.exchange}
+
+    def verify_result(
+        self, cluster: Cluster, params: SetTopicPermissionParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return differences(
+            self.target(params), _find_topic_permission(cluster, params), params.public_values()
+        )
+
+
+class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
+    """Removes a user's topic permissions on an exchange."""
+
+    name: ClassVar[str] = "clear-topic-permission"
+    title = gettext_lazy("Clear topic permission")
+    success_message = gettext_noop("Cleared the topic permissions of %(user)s on exchange %(exchange)s.")
+    parameter_model = TopicPermissionParameters
+    target_template = "{user} at {exchange} in {vhost}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: TopicPermissionParameters
+    ) -> Plan[TopicPermissionParameters]:
+        _require_user_and_vhost(cluster, params)
+        before = _find_topic_permission(cluster, params)
+        if before is None:
+            raise NotFound(_("%(user)s has no topic permissions on exchange %(exchange)s.") % dict(params))
+        lines = (
+            _("%(user)s will be able to use any routing key on exchange %(exchange)s in %(vhost)s.")
+            % dict(params),
+        )
+        return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, params)
+
+    def run(self, cluster: Cluster, params: TopicPermissionParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().clear_topic_permission(params.user, params.vhost, params.exchange)
+        return {"user": params.user, "vhost": params.vhost, "exchange": params.exchange}
+
+    def verify_result(
+        self, cluster: Cluster, params: TopicPermissionParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(self.target(params), _find_topic_permission(cluster, params))
+
+
+def _find_topic_permission(cluster: Cluster, params: TopicPermissionParameters) -> TopicPermission | None:
+    permissions = cluster.administration().topic_permissions(user=params.user, vhost=params.vhost)
+    return next((row for row in permissions if row.exchange == params.exchange), None)

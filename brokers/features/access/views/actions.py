@@ -1,0 +1,308 @@
+"""Dialogs that change a broker's virtual hosts, users and permissions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Any, ClassVar, Final
+
+from django.http import HttpRequest, QueryDict
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from brokers.adapters.interfaces.administration import VHost
+from brokers.features.access.operations import (
+    LIMITS,
+    MATCH_ALL_PATTERN,
+    MAX_USER_LIMIT,
+    PERMISSION_PATTERNS,
+    QUEUE_TYPES,
+    USER_LIMITS,
+    ClearPermission,
+    ClearTopicPermission,
+    DeleteBrokerUser,
+    DeleteVHost,
+    SetBrokerUser,
+    SetPermission,
+    SetTopicPermission,
+    SetUserLimits,
+    SetVHost,
+    find_user,
+    find_vhost,
+)
+from brokers.framework.operations.base import OperationType
+from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_whole_number
+from brokers.framework.ui.operation_dialog import is_preview_request
+from brokers.framework.ui.settings_base import AccessControlView
+
+USER_TAGS: Final = ("administrator", "monitoring", "policymaker", "management", "impersonator")
+"""RabbitMQ's built-in user tags."""
+MAX_VHOST_LIMIT: Final = 1_000_000
+
+
+def parse_name(form: QueryDict, name: str, missing_message: str) -> str:
+    """Return the name in a form field. Raises ``ValueError`` if it is empty or too long."""
+    text = form.get(name, "").strip()
+    if not text:
+        raise ValueError(missing_message)
+    if len(text.encode()) > MAX_NAME_LENGTH:
+        raise ValueError(_("A name can have at most %d bytes.") % MAX_NAME_LENGTH)
+    return text
+
+
+def parse_pattern(form: QueryDict, name: str) -> str:
+    """Return the regular expression in a form field. Raises ``ValueError`` if it is invalid."""
+    text = form.get(name, MATCH_ALL_PATTERN).strip()
+    try:
+        re.compile(text)
+    except re.error as error:
+        raise ValueError(
+            _("%(pattern)s is not a valid regular expression: %(error)s")
+            % {"pattern": text[:100], "error": error}
+        ) from None
+    if len(text) > MAX_NAME_LENGTH:
+        raise ValueError(_("A pattern can have at most %d characters.") % MAX_NAME_LENGTH)
+    return text
+
+
+def is_edited(form: QueryDict, name: str) -> bool:
+    """Return whether a field was submitted with another value than its hidden ``initial-`` field.
+
+    Sending only edited fields preserves values that changed while the dialog was open or that it cannot represent.
+    """
+    return name in form and form[name] != form.get(f"initial-{name}")
+
+
+def parse_edited_limits(form: QueryDict, names: Collection[str], maximum: int) -> dict[str, int | None]:
+    """Return the limits that the user has edited. None removes a limit. Raises ``ValueError``."""
+    edited = [name for name in names if is_edited(form, name)]
+    return {name: parse_whole_number(form.get(name, ""), _("the limit"), maximum) for name in edited}
+
+
+def form_values(form: QueryDict, initial: Mapping[str, object]) -> dict[str, Any]:
+    """Return the ``values`` of a dialog's fields and their ``initial`` values, for ``is_edited``."""
+    # Browsers strip line breaks from the value of a text input.
+    displayed = {name: re.sub(r"[\r\n]", "", str(value)) for name, value in initial.items()}
+    return {
+        "values": {name: form.get(name, value) for name, value in displayed.items()},
+        "initial": {name: form.get(f"initial-{name}", value) for name, value in displayed.items()},
+    }
+
+
+class SetVHostView(AccessControlView):
+    """Create a virtual host, or update the one that the form names."""
+
+    kind = SetVHost()
+    confirm_label = gettext_lazy("Save")
+    title = gettext_lazy("Add or update a virtual host")
+    parent = ("settings-vhosts",)
+    skips_plan_review = True
+    fields_template = "access/_vhost_fields.html"
+    has_live_preview = True
+
+    def is_submitted(self, form: QueryDict) -> bool:
+        return "description" in form or bool(form.get("vhost"))
+
+    def clean_vhost(self, form: QueryDict) -> str:
+        return parse_name(form, "vhost", _("Enter a virtual host name."))
+
+    def clean_description(self, form: QueryDict) -> str | None:
+        return (
+            form.get("description", "").strip()[:MAX_NAME_LENGTH] if is_edited(form, "description") else None
+        )
+
+    def clean_default_queue_type(self, form: QueryDict) -> str | None:
+        queue_type = form.get("default_queue_type") if is_edited(form, "default_queue_type") else None
+        if queue_type and queue_type not in QUEUE_TYPES:
+            raise ValueError(_("The default queue type must be one of: %s.") % ", ".join(QUEUE_TYPES))
+        return queue_type or None
+
+    def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
+        return parse_edited_limits(form, LIMITS, MAX_VHOST_LIMIT)
+
+    def clean_tracing(self, form: QueryDict) -> bool | None:
+        form = self._with_checkbox(form)
+        return bool(form["tracing"]) if is_edited(form, "tracing") else None
+
+    @staticmethod
+    def _with_checkbox(form: QueryDict) -> QueryDict:
+        """Add the tracing checkbox to a submitted form, because browsers omit it when it is unchecked."""
+        form = form.copy()
+        if "description" in form:
+            form.setdefault("tracing", "")
+        return form
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        adapter = self.cluster.adapter()
+        is_opening = self.request.method == "GET" and form.get("vhost") and "description" not in form
+        existing = find_vhost(adapter, form.get("vhost", "")) if is_opening else None
+        vhost = existing or VHost("")
+        initial = {
+            "description": vhost.description,
+            "default_queue_type": vhost.default_queue_type,
+            "tracing": "on" if vhost.tracing else "",
+            **{limit: vhost.limits.get(limit, "") for limit in LIMITS},
+        }
+        queue_types = () if "default_queue_type" in adapter.unsupported_capabilities else QUEUE_TYPES
+        return {
+            "existing_vhost": existing,
+            "queue_types": queue_types,
+            **form_values(self._with_checkbox(form), initial),
+        }
+
+
+class DeleteVHostView(AccessControlView):
+    kind = DeleteVHost()
+    confirm_label = gettext_lazy("Delete permanently")
+    title = gettext_lazy("Delete virtual host %s")
+    parent = ("settings-vhosts",)
+    confirmation_kwarg = "vhost"
+
+
+class SetBrokerUserView(AccessControlView):
+    """Create a broker user. The password is sent to the broker and is not stored in the console."""
+
+    kind = SetBrokerUser()
+    confirm_label = gettext_lazy("Save")
+    title = gettext_lazy("Add a broker user")
+    skips_plan_review = True
+    fields_template = "access/_user_fields.html"
+    has_live_preview = True
+    submission_inputs = ("user",)
+    fixed_params: ClassVar = {"new": True}
+
+    def clean_user(self, form: QueryDict) -> str:
+        return parse_name(form, "user", _("Enter a username."))
+
+    def clean_tags(self, form: QueryDict) -> list[str]:
+        return [tag for tag in USER_TAGS if tag in form.getlist("tag")]
+
+    def clean_password(self, form: QueryDict) -> str | bool | None:
+        password = form.get("password", "")
+        if not password and self.request.method == "POST" and not is_preview_request(self.request):
+            raise ValueError(
+                _("Enter a password. The console never stores it, so you may have to enter it again.")
+            )
+        return password or True  # The preview is planned before the password is typed.
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        return {"tags": USER_TAGS, "selected_tags": form.getlist("tag"), "is_new": True}
+
+
+class ChangeBrokerUserView(SetBrokerUserView):
+    """Update a broker user's tags, and the password if one is entered."""
+
+    title = gettext_lazy("Edit user %s")
+    parent = "settings-user", "user"
+    submission_inputs = ("change",)
+    fixed_params: ClassVar = {"new": False}
+
+    def is_destructive(self, request: HttpRequest) -> bool:
+        # The re-authentication prompt resubmits the form without the new password, so record that one was
+        # entered.
+        if request.POST.get("password"):
+            form = request.POST.copy()
+            form["renew"] = "1"
+            request.POST = form  # type: ignore[assignment]  # the stubs declare POST as immutable
+        return super().is_destructive(request)
+
+    def clean_tags(self, form: QueryDict) -> list[str]:
+        return [*super().clean_tags(form), *self._custom_tags()]
+
+    def clean_password(self, form: QueryDict) -> str | None:
+        if form.get("renew") and not form.get("password"):
+            raise ValueError(_("Enter the new password again. The console never stores it."))
+        return form.get("password")
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        selected_tags = form.getlist("tag")
+        if "change" not in form:
+            user = find_user(self.cluster.adapter(), self.names["user"])
+            selected_tags = list(user.tags) if user else []
+        return {
+            "tags": USER_TAGS,
+            "selected_tags": selected_tags,
+            "custom_tags": self._custom_tags(),
+            "is_new": False,
+        }
+
+    def _custom_tags(self) -> list[str]:
+        """Return the user's tags for which the dialog has no checkbox."""
+        user = find_user(self.cluster.adapter(), self.names["user"])
+        return [tag for tag in user.tags if tag not in USER_TAGS] if user else []
+
+
+class SetUserLimitsView(AccessControlView):
+    kind = SetUserLimits()
+    confirm_label = gettext_lazy("Save limits")
+    title = gettext_lazy("Limits of user %s")
+    parent = "settings-user", "user"
+    skips_plan_review = True
+    fields_template = "access/_user_limit_fields.html"
+    has_live_preview = True
+    submission_inputs = tuple(USER_LIMITS)
+
+    def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
+        return parse_edited_limits(form, USER_LIMITS, MAX_USER_LIMIT)
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        user = find_user(self.cluster.adapter(), self.names["user"])
+        return form_values(form, {limit: user.limits.get(limit, "") if user else "" for limit in USER_LIMITS})
+
+
+class DeleteBrokerUserView(AccessControlView):
+    kind = DeleteBrokerUser()
+    confirm_label = gettext_lazy("Delete permanently")
+    title = gettext_lazy("Delete user %s")
+    confirmation_kwarg = "user"
+
+
+class SetPermissionView(AccessControlView):
+    """Set the permissions of the user in the URL for one virtual host."""
+
+    kind: ClassVar[OperationType] = SetPermission()
+    title = gettext_lazy("Set permissions for %s")
+    parent = "settings-user", "user"
+    skips_plan_review = True
+    fields_template = "access/_permission_fields.html"
+    inputs: ClassVar[tuple[str, ...]] = ("vhost", "configure", "write", "read")
+    has_live_preview = True
+    verbatim_inputs = ("vhost",)
+    submission_inputs = ("vhost", "configure")
+    initial = dict.fromkeys(PERMISSION_PATTERNS, MATCH_ALL_PATTERN)
+
+    def clean_configure(self, form: QueryDict) -> str:
+        return parse_pattern(form, "configure")
+
+    def clean_write(self, form: QueryDict) -> str:
+        return parse_pattern(form, "write")
+
+    def clean_read(self, form: QueryDict) -> str:
+        return parse_pattern(form, "read")
+
+    def input_choices(self) -> Mapping[str, Collection[Any]]:
+        return {"vhost": [vhost.name for vhost in self.cluster.adapter().administration().vhosts()]}
+
+
+class ClearPermissionView(AccessControlView):
+    kind: ClassVar[OperationType] = ClearPermission()
+    title = gettext_lazy("Clear the permissions of %(user)s in %(vhost)s")
+    parent = "settings-user", "user"
+    confirmation_kwarg = "user"
+
+
+class SetTopicPermissionView(SetPermissionView):
+    """Set the routing keys with which a user may publish and bind on a topic exchange."""
+
+    kind = SetTopicPermission()
+    title = gettext_lazy("Set topic permissions for %s")
+    inputs = ("vhost", "exchange", "write", "read")
+    submission_inputs = ("vhost", "exchange")
+
+    def clean_exchange(self, form: QueryDict) -> str:
+        return parse_name(form, "exchange", _("Enter the name of the topic exchange."))
+
+
+class ClearTopicPermissionView(ClearPermissionView):
+    kind = ClearTopicPermission()
+    title = gettext_lazy("Clear the topic permissions of %(user)s on exchange %(exchange)s")

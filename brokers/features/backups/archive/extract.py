@@ -1,0 +1,145 @@
+"""Extract a point in time from an archive into a regular backup of the unsettled messages.
+
+The result can be restored, verified, copied and retained like any other backup.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from itertools import islice
+from typing import TypeVar
+
+from brokers.adapters.entries import PAUSE_FIELD, MessageBlock
+from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import DEFINITIONS_FILE
+from brokers.features.backups.parts import part_path, put_blocks, put_file, split_into_parts
+from brokers.features.backups.store import Store
+from brokers.features.backups.writer import finish
+from brokers.models import Backup, BackupQueue
+from brokers.utils.generators import map_yields
+from brokers.utils.translatable import gettext
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class ExtractProgress:
+    """Extraction progress: the number of finished queues and a status text.
+
+    ``is_mid_queue`` means that a queue is partly written; its state would have to be recomputed if the run
+    stopped here.
+    """
+
+    queues: int
+    note: str
+    is_mid_queue: bool = True
+
+
+def select_tracks(point: RecoveryPoint, selection: Sequence[Sequence[str]] | None) -> list[Track]:
+    """Return the archived queues that match a ``Selection``. Raises BackupError if one does not exist."""
+    if selection is None:
+        return point.queues
+    known = {track.key: track for track in point.queues}
+    wanted = [tuple(key) for key in selection]
+    missing = next((key for key in wanted if key not in known), None)
+    if missing is not None:
+        source_type = "delayed exchange" if missing[2:] else "queue"
+        raise BackupError(f"the archive has no {source_type} {missing[1]!r} at that point in time")
+    return [track for key, track in known.items() if key in wanted]
+
+
+def extract(
+    archive: ArchiveReader, point: RecoveryPoint, tracks: Sequence[Track], backup: Backup, keys: Keys
+) -> Generator[ExtractProgress, None, None]:
+    """Write the backup, resuming from the progress recorded in its database rows.
+
+    Raises BackupError if any archive data is corrupt; the backup then stays incomplete.
+    """
+    store, cut = Store(), datetime.fromtimestamp(point.moment, UTC)
+    if backup.cut not in (None, cut):
+        raise BackupError(f"the gaps of archive {archive.name} changed during this recovery; start a new one")
+    backup.cut = cut
+    backup.save(update_fields=["cut"])
+    done = backup.queues.filter(done=True).count()
+    remaining = tracks[done:]
+    frame_lists = yield from _with_progress(
+        archive.locate_frames(point, remaining), done, _scan_progress_text(point)
+    )
+    for number, track in enumerate(remaining, done + 1):
+        row, _ = BackupQueue.objects.get_or_create(
+            backup=backup,
+            number=number,
+            defaults={
+                "vhost": track.vhost,
+                "name": track.name,
+                "arguments": dict(track.arguments),
+                "group": track.group,
+                "delayed": track.delayed,
+            },
+        )
+        recovered = yield from _with_progress(
+            archive.recover_queue(track, frame_lists[track.group]),
+            number - 1,
+            _replay_progress_text(track.name),
+        )
+        # Replay is deterministic, so parts stored by an earlier run can be skipped.
+        for part_blocks in islice(split_into_parts(recovered.blocks()), len(row.parts), None):
+            _save_part(row, part_blocks, store, keys)
+            note = gettext("saving %(queue)s: %(done)s of %(count)s messages")
+            numbers = {"queue": track.name, "done": f"{row.messages:,}", "count": f"{recovered.messages:,}"}
+            yield ExtractProgress(number - 1, note % numbers)
+        if row.messages != recovered.messages:
+            raise BackupError(f"found only {row.messages} of {recovered.messages} messages of {track.name!r}")
+        row.pause, row.done = recovered.pause(track.arguments), True
+        row.save()
+        yield ExtractProgress(number, gettext("saved %(queue)s") % {"queue": track.name}, is_mid_queue=False)
+    _finish_backup(archive, point, backup, store, keys)
+
+
+def _with_progress(
+    work: Generator[int, None, T], done: int, note: Callable[[int], str]
+) -> Generator[ExtractProgress, None, T]:
+    """Run ``work``, convert each yielded value to a progress report, and return its result."""
+    return map_yields(work, lambda reached: ExtractProgress(done, note(reached)))
+
+
+def _scan_progress_text(point: RecoveryPoint) -> Callable[[int], str]:
+    text = gettext("scanning archive segment %(number)s of %(count)s")
+    return lambda number: text % {"number": f"{number:,}", "count": f"{point.segment:,}"}
+
+
+def _replay_progress_text(queue: str) -> Callable[[int], str]:
+    text = gettext("replaying the log of %(queue)s, entry %(number)s")
+    return lambda number: text % {"queue": queue, "number": f"{number:,}"}
+
+
+def _save_part(row: BackupQueue, blocks: Sequence[MessageBlock], store: Store, keys: Keys) -> None:
+    """Store one file of a queue's messages and record it in the queue's database row."""
+    path = part_path(row.number, len(row.parts) + 1)
+    file = put_blocks(store, keys, row.backup.name, path, blocks)
+    row.parts.append(asdict(file))
+    row.messages += file.messages
+    row.size += sum(len(block.data) for block in blocks)
+    row.save()
+
+
+def _finish_backup(
+    archive: ArchiveReader, point: RecoveryPoint, backup: Backup, store: Store, keys: Keys
+) -> None:
+    definitions = archive.definitions(point)
+    if pauses := {row.key: row.pause for row in backup.queues.filter(pause__isnull=False)}:
+        queues = [
+            {**row, PAUSE_FIELD: pause} if (pause := pauses.get((row["vhost"], row["name"]))) else row
+            for row in definitions["queues"]
+        ]
+        definitions = {**definitions, "queues": queues}
+    raw = json.dumps(definitions).encode()
+    backup.definitions = asdict(put_file(store, keys, backup.name, DEFINITIONS_FILE, raw))
+    backup.cluster_uid = point.cluster_id
+    finish(backup, point.cluster_name, keys, store)

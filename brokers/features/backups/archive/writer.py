@@ -1,0 +1,491 @@
+"""Write an archive in rounds, each of which advances all logs to the time the round started.
+
+Like a backup (``brokers.features.backups.consistent_cut``), a round asks the leaders for their log positions twice:
+settlements apply up to the first position and publishes up to the second. Every message confirmed before the
+round started is therefore included unless it was already settled, and a message that a consumer moved between
+queues is never missing from both.
+
+A queue counts as archived only if the checksum of its archived log equals the leader's. Otherwise the cluster has
+another history than the archive, for example after a rollback of its data, and a new timeline starts.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from brokers.adapters.entries import decode_entries, extend_checksum
+from brokers.adapters.errors import ClusterError, ClusterUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.logs import METADATA_GROUP, LoggedQueue, LogHead, TopologySnapshot
+from brokers.features.backups.archive.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
+from brokers.features.backups.archive.chunks import RoundFile, chunk_path
+from brokers.features.backups.archive.coverage import (
+    ALL_QUEUES,
+    MAX_STALENESS_S,
+    Gap,
+    Key,
+    Reason,
+    retention_start,
+)
+from brokers.features.backups.archive.log_reader import EntryCompacted, LogReader
+from brokers.features.backups.archive.manifest import BaseSnapshot, Round, TrackStart
+from brokers.features.backups.archive.manifest_writer import ManifestWriter
+from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.retention import prune
+from brokers.features.backups.archive.scan import Scan
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import File
+from brokers.features.backups.parts import put_file
+from brokers.features.backups.signing import canonical_json
+
+logger = logging.getLogger(__name__)
+
+MAX_ROUND_BYTES: Final = 32 << 20
+"""Maximum bytes of log entries per archiving round. If more remain, the next round starts immediately."""
+MAX_FULL_LOG_ENTRIES: Final = 4_096
+"""A log up to this length is archived from its first entry; a longer one starts with a base snapshot."""
+PRUNE_INTERVAL_S: Final = 3600.0
+SNAPSHOT_RETRY_DELAY_S: Final = 10.0
+READ_RETRY_S: Final = 30.0
+"""A log that no replica can read for this long, as after damage to an entry, restarts from a snapshot."""
+
+_Heads = Mapping[int, LogHead]
+DeletionListener = Callable[[Sequence[Track], float, float], None]
+"""Receives the deleted queues, the last archived time, and the time of the round that found them missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSettings:
+    """The interval between base snapshots of a changing queue, and the retention period."""
+
+    snapshot_interval_s: float
+    retention_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveStatus:
+    """The progress of an archive after an archiving round.
+
+    ``complete`` is the time up to which all queues are archived, or None if they never were. ``has_more``
+    means that the next round should start immediately.
+    """
+
+    complete: float | None
+    earliest: float | None
+    round: int
+    behind: int
+    queues: int
+    written: int
+    has_more: bool
+    timeline: int = 1
+    gaps: Sequence[Gap] = ()
+
+
+class Archiver:
+    """Creates or resumes the archive ``name`` and copies new Raft log entries into it."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        name: str,
+        cluster_name: str,
+        keys: Keys,
+        store: ArchiveStore,
+        on_deleted: DeletionListener | None = None,
+    ) -> None:
+        self._on_deleted = on_deleted
+        self._cluster_name = cluster_name
+        self._logs = cluster.logs()
+        self._reader = LogReader(self._logs)
+        self._snapshot_writer = BaseSnapshotWriter(cluster, store, keys, name)
+        self._jobs: dict[int, BaseSnapshotJob] = {}
+        self._canceled_jobs: list[BaseSnapshotJob] = []
+        """Jobs that were asked to stop but may still be writing."""
+        self._retry_at: dict[int, float] = {}
+        """Group -> monotonic time after which a failed snapshot may be retried."""
+        self._keys = keys
+        self._store = store
+        self._name = name
+        self._open_archive: tuple[ManifestWriter, Scan] | None = None
+        self._last_known_round = 0
+        self._declared: TopologySnapshot | None = None
+        self._declared_by: tuple[str, str] | None = None
+        """The metadata leader that returned ``_declared``, and its boot ID."""
+        self._written: TopologySnapshot | None = None
+        """The last archived definitions."""
+        self._restarts: dict[int, Reason] = {}
+        """Groups whose archived log cannot be continued. The next round starts them again."""
+        self._unreadable_since: dict[int, float] = {}
+        self._needs_snapshot: set[int] = set()
+        """Groups whose log cannot be read from the first entry."""
+        self._rotation_offset = 0
+        self._next_prune_at = 0.0
+
+    def resume(self, last_known_round: int = 0) -> None:
+        """Open the existing archive. ``last_known_round`` is the last archiving round that this console wrote.
+
+        Raises BackupError if the store does not have the archive, or it is signed with another key.
+        """
+        self._last_known_round = last_known_round
+        self._open()
+
+    def _open(self) -> tuple[ManifestWriter, Scan]:
+        for group in list(self._jobs):
+            self._cancel_snapshot(group)
+        self._written = None
+        manifest = ManifestWriter.open(
+            self._store, self._keys, self._name, self._cluster_name, self._last_known_round
+        )
+        self._open_archive = manifest, Scan(self._store, self._keys, manifest)
+        return self._open_archive
+
+    def close(self) -> None:
+        """Stop the archiver and abandon any base snapshots in progress."""
+        for job in self._jobs.values():
+            job.stop_requested = True
+        self._snapshot_writer.close()
+
+    def write_round(self, settings: ArchiveSettings) -> ArchiveStatus:
+        """Archive the new entries of all logs.
+
+        Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
+        """
+        manifest, scan = self._open_archive or self._open()
+        try:
+            manifest.check_head()
+            groups = set(manifest.tracks.queues)
+            scan.check()
+            for group in groups - set(manifest.tracks.queues):
+                self._cancel_snapshot(group)
+            status = self._write_round(manifest, settings)
+        except BackupError:
+            self._open_archive = None  # The round may be partly written, so only the store knows the state.
+            raise
+        self._last_known_round = status.round
+        return status
+
+    def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> ArchiveStatus:
+        moment = _next_moment(manifest)
+        read_indexes = {group: track.end for group, track in manifest.tracks.queues.items()}
+        declared, first_heads = self._poll_topology(read_indexes)
+        boots = self._reader.boots
+        heads = self._reader.heads(declared, read_indexes)
+        # A node that has restarted between the polls may have had another history in the first one.
+        running = {node for node, boot in boots.items() if self._reader.boots.get(node) == boot}
+        first_heads = {group: head for group, head in first_heads.items() if head.node in running}
+        if declared.cluster != manifest.segment.cluster_id:
+            self._change_cluster(manifest, declared.cluster)
+        restarts = self._find_restarts(manifest, declared, boots)
+        round_, has_more = self._build_round(
+            manifest, declared, moment, first_heads, heads, restarts, settings
+        )
+        # Before the round is stored, so that a crash in between repeats the report instead of losing it.
+        self._report_deletions(manifest, declared, round_)
+        keys: dict[int, Key] = {METADATA_GROUP: ALL_QUEUES} | {
+            queue.group: queue.key for queue in declared.queues
+        }
+        # A queue whose archived state is dropped has no recent state either, however short its gap is.
+        dropped = {manifest.tracks.queues[group].key for group in round_.gone}
+        lagging: dict[Key, Reason] = {
+            keys[group]: "restart" if keys[group] in dropped or group in self._restarts else "lag"
+            for group in round_.behind
+        }
+        is_new_timeline = "timeline" in restarts.values()
+        if is_new_timeline:
+            logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
+        written = manifest.append(round_, lagging, is_new_timeline=is_new_timeline)
+        self._written = declared
+        if time.monotonic() >= self._next_prune_at:
+            self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
+            since = retention_start(manifest.head.gaps, moment, settings.retention_s)
+            prune(self._store, self._keys, manifest, since, self._folders_in_progress)
+        head, queues = manifest.head, len(manifest.tracks.queues)
+        return ArchiveStatus(
+            head.complete,
+            head.earliest,
+            head.round,
+            head.behind,
+            queues,
+            written,
+            has_more,
+            head.timeline,
+            head.gaps,
+        )
+
+    def _poll_topology(self, read_indexes: Mapping[int, int]) -> tuple[TopologySnapshot, _Heads]:
+        """Return the definitions and the heads. The definitions are current if the metadata has a head."""
+        declared = self._declared or self._logs.topology_snapshot()
+        heads = self._reader.heads(declared, read_indexes)
+        head = heads.get(METADATA_GROUP)
+        if head is None:
+            if self._declared is None:
+                raise ClusterUnavailable(
+                    "the cluster's metadata has no leader; start a majority of the nodes"
+                )
+            if (latest := self._logs.topology_snapshot()).nodes != declared.nodes:
+                self._declared = replace(declared, nodes=latest.nodes)
+            return declared, heads
+        # A rollback restarts the nodes, and can lead to the same index with other definitions.
+        source = head.node, self._reader.boots[head.node]
+        if self._declared is None or (head.index, source) != (declared.index, self._declared_by):
+            declared = self._declared = self._logs.topology_snapshot(head.node)
+            self._declared_by = source
+            heads = {**self._reader.heads(declared, read_indexes), METADATA_GROUP: head}
+        return declared, heads
+
+    def _change_cluster(self, manifest: ManifestWriter, cluster_id: str) -> None:
+        if manifest.head.round:
+            self._restarts |= dict.fromkeys((METADATA_GROUP, *manifest.tracks.queues), "timeline")
+            manifest.start_segment(cluster_id)
+        else:
+            manifest.segment = replace(manifest.segment, cluster_id=cluster_id)
+
+    def _find_restarts(
+        self, manifest: ManifestWriter, declared: TopologySnapshot, boots: Mapping[str, str]
+    ) -> dict[int, Reason]:
+        """Return the groups that start again in this round. Cancel the snapshots that may have another history."""
+        restarts, self._restarts = self._restarts, {}
+        queues = {queue.group: queue for queue in declared.queues}
+        for group, track in manifest.tracks.queues.items():
+            if group in queues and not _is_same_queue(queues[group], track):
+                restarts[group] = "timeline"  # the group ID was used again
+        for group, job in list(self._jobs.items()):
+            # A queue's history can be replaced only if all of its nodes restart.
+            has_restarted = not any(job.boots.get(node, "") == boots.get(node) for node in job.queue.nodes)
+            if (
+                has_restarted
+                or group in restarts
+                or group not in queues
+                or not _is_same_queue(queues[group], job.queue)
+            ):
+                self._cancel_snapshot(group)
+        return restarts
+
+    def _report_deletions(self, manifest: ManifestWriter, declared: TopologySnapshot, round_: Round) -> None:
+        if self._on_deleted is None or not round_.gone:
+            return
+        current = {(queue.group, queue.key) for queue in declared.queues}
+        tracks = [
+            track
+            for group in round_.gone
+            if (group, (track := manifest.tracks.queues[group]).key) not in current
+        ]
+        if deleted := [track for track in tracks if not track.delayed and track.base is not None]:
+            self._on_deleted(deleted, manifest.head.moment, round_.moment)
+
+    def _build_round(
+        self,
+        manifest: ManifestWriter,
+        declared: TopologySnapshot,
+        moment: float,
+        first_heads: _Heads,
+        heads: _Heads,
+        restarts: Collection[int],
+        settings: ArchiveSettings,
+    ) -> tuple[Round, bool]:
+        """Store the new log entries. Return their manifest record and whether more work is waiting."""
+        number = manifest.head.round + 1
+        queues = {q.group: q for q in declared.queues}
+        gone = [group for group in manifest.tracks.queues if group not in queues or group in restarts]
+        existing = {group: track for group, track in manifest.tracks.queues.items() if group not in gone}
+        started = self._start_tracks(
+            [q for group, q in queues.items() if group not in existing], heads, manifest
+        )
+        tracks = existing | {item.group: Track.from_start(item, number) for item in started}
+        self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
+        chunk = RoundFile.empty(self._name, self._keys)
+        # The groups that this round archives completely, and the index up to which their settlements apply.
+        cuts: dict[int, int] = {}
+        for track in self._round_robin(tracks):
+            group = track.group
+            if (
+                group in first_heads
+                and group in heads
+                and self._copy_log(chunk, queues[group], track, heads[group])
+            ):
+                cuts[group] = max(track.cut, min(first_heads[group].index, heads[group].index))
+        bases = [
+            BaseSnapshot(item.group, 0, moment, manifest.segment.number) for item in started if item.end == 0
+        ]
+        bases += self._collect_snapshots(cuts)
+        with_base = {base.group for base in bases}
+        behind = {
+            group for group in queues if group not in cuts or not (group in with_base or tracks[group].base)
+        }
+        behind |= {METADATA_GROUP} - first_heads.keys()
+        if chunk.frames:
+            self._store.write(self._name, chunk_path(number), bytes(chunk.data))
+        item = Round(
+            number=number,
+            moment=moment,
+            chunk=chunk_path(number) if chunk.frames else "",
+            frames=tuple(chunk.frames),
+            settled={str(group): cut for group, cut in cuts.items() if cut < heads[group].index},
+            behind=tuple(sorted(behind)),
+            gone=tuple(gone),
+            begun=tuple(started),
+            bases=tuple(bases),
+            definitions=self._store_definitions(manifest, declared, number),
+        )
+        return item, bool(self._restarts) or chunk.raw_bytes >= MAX_ROUND_BYTES
+
+    def _start_tracks(
+        self, queues: list[LoggedQueue], heads: _Heads, manifest: ManifestWriter
+    ) -> list[TrackStart]:
+        """Start archiving new queues, from the first log entry or from a base snapshot's index."""
+        started = []
+        for queue in queues:
+            job, head = self._jobs.get(queue.group), heads.get(queue.group)
+            if head is None:
+                continue
+            if job is not None:
+                # A snapshot that was opened after the poll can be ahead of the head.
+                if job.index is not None and job.index <= head.index:
+                    started.append(_track_start(queue, job.index, job.checksum))
+            elif head.index <= MAX_FULL_LOG_ENTRIES and queue.group not in self._needs_snapshot:
+                started.append(_track_start(queue, 0, 0))
+            else:
+                self._start_snapshot(queue, manifest, head.index)
+        return started
+
+    def _copy_log(self, chunk: RoundFile, queue: LoggedQueue, track: Track, head: LogHead) -> bool:
+        """Add the new log entries up to ``MAX_ROUND_BYTES``. Return whether the log then equals the leader's."""
+        group, end, checksum = track.group, track.end, track.checksum
+        nodes = sorted(queue.nodes, key=lambda node: (node == head.node, (hash(node) ^ group) & 1, node))
+        frames, job = self._reader.frames(group, nodes, end + 1, head.index), self._jobs.get(group)
+        try:
+            while chunk.raw_bytes < MAX_ROUND_BYTES and (frame := next(frames, None)) is not None:
+                raw, first, end = frame
+                for entry in decode_entries(raw, group):
+                    checksum = extend_checksum(checksum, entry)
+                    if job is not None:
+                        job.record_checksum(entry.index, checksum)
+                chunk.add(group, first, end, raw, checksum)
+                self._unreadable_since.pop(group, None)
+        except ClusterError as error:
+            logger.info("cannot read the log of queue %r in vhost %r: %s", queue.name, queue.vhost, error)
+            failing_s = time.monotonic() - self._unreadable_since.setdefault(group, time.monotonic())
+            if isinstance(error, EntryCompacted) or failing_s >= READ_RETRY_S:
+                if end:
+                    text = "archiving of queue %r in vhost %r restarts from a new base snapshot: %s"
+                    logger.warning(text, queue.name, queue.vhost, error)
+                del self._unreadable_since[group]
+                self._restarts[group] = "restart"
+                self._needs_snapshot.add(group)
+            return False
+        if end < head.index:
+            return False
+        if (end, checksum) != (head.index, head.checksum):
+            self._restarts[group] = "timeline"
+            if not track.verified:  # reading this log from its start again would give the same result
+                self._needs_snapshot.add(group)
+        return group not in self._restarts
+
+    # -- base snapshots
+
+    def _collect_snapshots(self, cuts: Mapping[int, int]) -> list[BaseSnapshot]:
+        """Return the completed base snapshots up to which their logs are archived and verified."""
+        completed = []
+        for group, job in list(self._jobs.items()):
+            if not job.is_finished or (job.base is not None and job.base.index > cuts.get(group, -1)):
+                continue
+            del self._jobs[group]
+            job.raise_if_crashed()
+            if job.base is not None and job.matches_archived_log(job.base.index):
+                completed.append(job.base)
+                continue
+            reason = job.error or "the replica has another history than the archived log"
+            logger.warning(
+                "base snapshot of queue %r in vhost %r failed: %s", job.queue.name, job.queue.vhost, reason
+            )
+            self._retry_at[group] = time.monotonic() + SNAPSHOT_RETRY_DELAY_S
+        return completed
+
+    def _schedule_snapshots(
+        self,
+        queues: Mapping[int, LoggedQueue],
+        tracks: Mapping[int, Track],
+        manifest: ManifestWriter,
+        stale_before: float,
+    ) -> None:
+        """Start a base snapshot of each queue that has none, or that has changed and whose snapshot is too old."""
+        for group, track in tracks.items():
+            newest = track.base
+            if newest is None or (newest.made <= stale_before and track.end > newest.index):
+                self._start_snapshot(queues[group], manifest, track.end, track.checksum)
+
+    def _start_snapshot(
+        self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int, checksum: int | None = None
+    ) -> None:
+        """Start a snapshot at ``min_index`` or later. ``checksum`` is that of the archived log at that index."""
+        if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
+            return
+        segment, boots = manifest.segment.number, self._reader.boots
+        job = self._jobs[queue.group] = self._snapshot_writer.start(queue, segment, min_index, boots)
+        if checksum is not None:
+            job.record_checksum(min_index, checksum)
+
+    def _cancel_snapshot(self, group: int) -> None:
+        job = self._jobs.pop(group, None)
+        if job is not None:
+            job.stop_requested = True
+            self._canceled_jobs.append(job)
+
+    def _folders_in_progress(self) -> set[str]:
+        """Return the snapshot folders that are being written or are not yet recorded in the manifest."""
+        self._canceled_jobs = [job for job in self._canceled_jobs if not job.is_finished]
+        return {job.folder for job in (*self._jobs.values(), *self._canceled_jobs)}
+
+    # -- helpers
+
+    def _round_robin(self, tracks: Mapping[int, Track]) -> Iterator[Track]:
+        """Yield all archived queues, rotating the order so that a long log cannot starve others."""
+        groups = list(tracks)
+        self._rotation_offset = (self._rotation_offset + 1) % max(1, len(groups))
+        for group in groups[self._rotation_offset :] + groups[: self._rotation_offset]:
+            yield tracks[group]
+
+    def _store_definitions(
+        self, manifest: ManifestWriter, declared: TopologySnapshot, number: int
+    ) -> File | None:
+        if self._written is declared and manifest.tracks.definitions is not None:
+            return None
+        raw = json.dumps(declared.definitions).encode()
+        return put_file(self._store, self._keys, self._name, f"definitions/{number:010}.json.zst", raw)
+
+
+def _next_moment(manifest: ManifestWriter) -> float:
+    """Return the time of the next round.
+
+    Round times must increase. If the clock was set back, the repeated time range is recorded as a gap.
+    """
+    now, head = math.floor(time.time() * 1000) / 1000, manifest.head
+    is_recorded = any(gap.reason == "clock" and gap.overlaps(now, now) for gap in head.gaps)
+    if head.moment - now > MAX_STALENESS_S and not is_recorded:
+        logger.error(
+            "the clock is %.0f s behind the last round of archive %s", head.moment - now, head.archive
+        )
+        manifest.add_gaps([Gap(now - MAX_STALENESS_S, head.moment, "clock")])
+    return max(now, round(head.moment + 0.001, 3))
+
+
+def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | Track) -> bool:
+    # An argument that is NaN does not equal itself.
+    has_same_arguments = queue.arguments == other.arguments or canonical_json(
+        queue.arguments
+    ) == canonical_json(other.arguments)
+    return queue.key == other.key and has_same_arguments
+
+
+def _track_start(queue: LoggedQueue, end: int, checksum: int) -> TrackStart:
+    return TrackStart(
+        queue.group, queue.vhost, queue.name, dict(queue.arguments), end, checksum, queue.delayed
+    )

@@ -1,0 +1,111 @@
+"""Delete backups, by retention policy or on request. A backup that is in use is never deleted."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import Final
+
+from brokers.adapters.errors import ClusterError
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.integrity import check_backups, verify_newest
+from brokers.features.backups.store import Store
+from brokers.models import Backup, BackupSchedule, Operation
+from brokers.utils.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
+
+READING_OPERATION_TYPES: Final = ("restore", "restore-queue", "verify")
+"""Operation types that read the backup named in their parameters for as long as they are open."""
+
+
+def prune(schedule: BackupSchedule) -> None:
+    """Delete expired scheduled backups and the remains of failed or canceled ones."""
+    completed = schedule.cluster.backups.filter(completed__isnull=False, scheduled=True)
+    limits = schedule.keep_last, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly
+    to_delete = expired(completed.all(), *limits)
+    if to_delete:
+        # Only a backup that is known to be intact may displace another one.
+        to_delete = expired(completed.all(), *limits) if verify_newest(schedule.cluster) else []
+    aborted_states = (Operation.State.FAILED, Operation.State.CANCELLED)
+    to_delete += schedule.cluster.backups.filter(completed__isnull=True, operation__state__in=aborted_states)
+    for backup in to_delete:
+        if _reading_operation_id(backup) is not None:
+            continue  # retried on the next pass
+        try:
+            delete_unchecked(backup)
+        except ClusterError as error:
+            logger.warning("%s", error)
+
+
+def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, monthly: int) -> list[Backup]:
+    """Return the finished ``backups`` that may be deleted, newest first.
+
+    The retention rules are applied to all backups, and again to the complete ones alone. A partial or damaged
+    backup therefore never displaces a complete one.
+    """
+    newest_first = sorted(backups, key=lambda backup: backup.created, reverse=True)
+    complete = [backup for backup in newest_first if not (backup.partial or backup.problem or backup.damage)]
+    limits = (last, daily, weekly, monthly)
+    retained = {id(backup) for group in (newest_first, complete) for backup in _retained(group, *limits)}
+    return [backup for backup in newest_first if id(backup) not in retained]
+
+
+def _retained(
+    newest_first: Sequence[Backup], last: int, daily: int, weekly: int, monthly: int
+) -> Iterator[Backup]:
+    """Yield the ``last`` backups, the newest verified one, and the newest of each recent day, week and month.
+
+    The ``last`` ones are retained regardless of their day, because a day's newest backup may postdate an accident.
+    """
+    yield from newest_first[: max(1, last)]
+    yield from [backup for backup in newest_first if backup.verified is not None][:1]
+    for count, period in ((daily, "%Y-%m-%d"), (weekly, "%G-%V"), (monthly, "%Y-%m")):
+        seen: dict[Hashable, Backup] = {}
+        for backup in newest_first:
+            seen.setdefault(backup.created.strftime(period), backup)
+        yield from list(seen.values())[:count]
+
+
+def delete(backup: Backup, *, force: bool = False) -> None:
+    """Delete a backup at a user's request. ``force`` allows deleting the last verified backup.
+
+    Raises:
+        BackupError: If the backup is in use, is the last verified one, or the store fails.
+    """
+    if (operation_id := _reading_operation_id(backup)) is not None:
+        raise BackupError(
+            _("Backup %(name)s is in use by operation %(number)s. Wait for it to finish, or cancel it.")
+            % {"name": backup.name, "number": operation_id}
+        )
+    check_backups(backup.cluster)
+    backup.refresh_from_db()
+    if (
+        not force
+        and backup.verified is not None
+        and not (backup.partial or backup.damage)
+        and not _has_other_verified_backup(backup)
+    ):
+        raise BackupError(
+            _("Backup %(name)s is the last verified backup. Verify another one first, or use --force.")
+            % {"name": backup.name}
+        )
+    delete_unchecked(backup)
+
+
+def delete_unchecked(backup: Backup) -> None:
+    """Delete a backup from the store and the database without any checks. Raises BackupError."""
+    Store().delete(backup.name)
+    backup.delete()
+
+
+def _reading_operation_id(backup: Backup) -> int | None:
+    """Return the ID of an open operation, on any cluster, that reads ``backup``."""
+    operation = Operation.objects.filter(
+        kind__in=READING_OPERATION_TYPES, state__in=Operation.OPEN_STATES, params__backup=backup.name
+    ).first()
+    return None if operation is None else operation.pk
+
+
+def _has_other_verified_backup(backup: Backup) -> bool:
+    return backup.cluster.complete_backups().filter(verified__isnull=False).exclude(pk=backup.pk).exists()

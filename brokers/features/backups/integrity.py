@@ -1,0 +1,91 @@
+"""Compare the backups that the console lists with the files that the store has."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from brokers.features.backups.errors import BackupError, StoreFailed, StoreUnavailable
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import MANIFEST_FILE, read_manifest
+from brokers.features.backups.parts import fetch_verified
+from brokers.features.backups.store import Store
+from brokers.models import Backup, Cluster
+from brokers.utils.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
+
+MAX_VERIFIED_BYTES: Final = 256 << 20
+"""Retention verifies the checksums of this much of the newest backup, and the sizes of the rest."""
+
+
+def store_mismatch(store: Store) -> str:
+    """Return why ``store`` is not the one that holds this console's backups, or an empty string.
+
+    Backup names are unique, so the backups themselves identify a store.
+    """
+    # A recovery writes its result wherever it can, so that result does not identify the store.
+    backups = Backup.objects.filter(completed__isnull=False).exclude(
+        operation__kind__in=("recovery", "restore-queue")
+    )
+    names = set(backups.values_list("name", flat=True))
+    try:
+        if not names or not names.isdisjoint(store.names()):
+            return ""
+    except StoreUnavailable as error:
+        logger.info("the backup will wait for the store: %s", error)
+        return ""
+    return _(
+        "%(store)s contains none of the backups that this console lists. If its volume is not mounted, a new "
+        "backup will be lost. Mount it first."
+    ) % {"store": store.url}
+
+
+def check_backup(store: Store, backup: Backup) -> None:
+    """Record whether a file of a completed backup is missing or has the wrong size. Raises BackupError."""
+    sizes = store.sizes(backup.name)
+    parts = [part for queue_parts in backup.queues.values_list("parts", flat=True) for part in queue_parts]
+    files = [file for file in (backup.definitions, *parts) if file]
+    paths = [] if sizes.get(MANIFEST_FILE) else [MANIFEST_FILE]
+    paths += [file["path"] for file in files if sizes.get(file["path"]) != file["size"]]
+    text = _("The file %s is missing from the store or has the wrong size. Create a new backup.")
+    damage = text % paths[0] if paths else ""
+    if damage and not backup.damage:
+        logger.error("backup %s in %s is damaged: %s", backup.name, store.url, damage)
+    if damage != backup.damage:
+        backup.damage = damage
+        Backup.objects.filter(pk=backup.pk).update(damage=damage)
+
+
+def check_backups(cluster: Cluster) -> bool:
+    """Check the files of all completed backups of a cluster. Return False if the store cannot be read."""
+    try:
+        store = Store()
+        for backup in cluster.backups.filter(completed__isnull=False):
+            check_backup(store, backup)
+    except BackupError as error:
+        logger.warning("cannot check the backups of %s: %s", cluster, error)
+        return False
+    return True
+
+
+def verify_newest(cluster: Cluster) -> bool:
+    """Check all backups, and read the scheduled ones, newest first, until one is intact. Return whether one is."""
+    if not check_backups(cluster):
+        return False
+    store = Store()
+    completed = cluster.backups.filter(completed__isnull=False, scheduled=True, problem="", damage="")
+    for backup in completed.order_by("partial", "-created"):
+        try:
+            remaining_bytes = MAX_VERIFIED_BYTES
+            for file in read_manifest(store, backup.name, Keys.load()).files:
+                if remaining_bytes > 0:
+                    remaining_bytes -= len(fetch_verified(store, backup.name, file))
+        except StoreFailed as error:
+            logger.warning("cannot verify backup %s: %s", backup.name, error)
+            return False
+        except BackupError as error:
+            Backup.objects.filter(pk=backup.pk).update(problem=str(error), verified=None)
+        else:
+            return True
+    return False

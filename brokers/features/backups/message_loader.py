@@ -1,0 +1,152 @@
+"""Write backed-up messages to queues in pipelined, idempotent batches."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import deque
+from collections.abc import Generator, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
+
+from brokers.adapters.entries import MessageBlock
+from brokers.adapters.interfaces.content import MAX_POSITION, BatchPosition, Content, SourceKey
+from brokers.features.backups.manifest import SavedQueue
+from brokers.features.backups.parts import clip_blocks, group_blocks
+from brokers.features.backups.reader import BackupReader
+
+MAX_BATCH_BYTES: Final = 1 << 20
+"""Max size of one write to a queue. A single block of messages may exceed it."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreTarget:
+    """A saved queue, its destination, and the optional ``x-restored-from`` header value (``mark``).
+
+    ``position_range`` limits the restore to the message positions [first, end).
+    """
+
+    saved: SavedQueue
+    key: SourceKey
+    mark: str | None
+    position_range: tuple[int, int] = (0, MAX_POSITION)
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreCursor:
+    """The point at which a restore resumes: the index of the queue, of its file, and of the batch in that file.
+
+    ``serial`` numbers the batches of one queue, so that the queue can discard a repeated batch.
+    """
+
+    target: int = 0
+    part: int = 0
+    group: int = 0
+    serial: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class BatchResult:
+    """A committed batch. ``after`` is the cursor to resume from."""
+
+    target: RestoreTarget
+    after: RestoreCursor
+    written: int
+    refused: int
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Batch:
+    target: RestoreTarget
+    after: RestoreCursor
+    serial: int
+    data: bytes
+    size: int
+
+
+def restore_messages(
+    content: Content,
+    backup: BackupReader,
+    targets: Sequence[RestoreTarget],
+    run_id: str,
+    cursor: RestoreCursor | None = None,
+    max_batch_messages: int | None = None,
+) -> Generator[BatchResult, None, None]:
+    """Restore the messages of ``targets`` in order from ``cursor``, yielding after each batch.
+
+    Batches already written under the same ``run_id`` are not written again, provided that ``backup``,
+    ``targets`` and ``max_batch_messages`` are unchanged. The data in flight is bounded regardless of the
+    backup's size.
+
+    Raises BackupError and the errors of ``Content.write``.
+    """
+    pending: deque[tuple[_Batch, Future[tuple[int, int]]]] = deque()
+    batches = _batches(
+        backup, targets, cursor or RestoreCursor(), max_batch_messages or content.max_batch_messages
+    )
+
+    def finish_oldest() -> BatchResult:
+        batch, future = pending.popleft()
+        return BatchResult(batch.target, batch.after, *future.result(), batch.size)
+
+    with closing(batches), ThreadPoolExecutor(content.max_concurrent_batches) as pool:
+        try:
+            for batch in batches:
+                target = batch.target
+                position = BatchPosition(batch_origin_id(run_id, target.saved.key, target.key), batch.serial)
+                pending.append(
+                    (batch, pool.submit(content.write, target.key, batch.data, position, target.mark))
+                )
+                if len(pending) >= content.max_concurrent_batches:
+                    yield finish_oldest()
+            while pending:
+                yield finish_oldest()
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+
+
+def batch_origin_id(run_id: str, source: SourceKey, target: SourceKey) -> str:
+    """Return the ID under which a queue deduplicates the batches of a restore (see ``BatchPosition``)."""
+    digest = hashlib.sha256(repr((run_id, tuple(source), tuple(target))).encode()).digest()
+    return f"{int.from_bytes(digest[:8], 'big') | 1 << 63:x}"
+
+
+def _batches(
+    backup: BackupReader, targets: Sequence[RestoreTarget], cursor: RestoreCursor, max_batch_messages: int
+) -> Generator[_Batch, None, None]:
+    with ThreadPoolExecutor(1) as reader:
+        for index in range(cursor.target, len(targets)):
+            target = targets[index]
+            start = cursor if index == cursor.target else RestoreCursor(index)
+            serial = start.serial
+            for part, blocks in _read_parts(backup, target.saved, start.part, reader):
+                batch_groups = list(
+                    group_blocks(
+                        clip_blocks(blocks, *target.position_range), MAX_BATCH_BYTES, max_batch_messages
+                    )
+                )
+                for number in range(start.group if part == start.part else 0, len(batch_groups)):
+                    group = batch_groups[number]
+                    data = b"".join(
+                        piece for block in group for piece in (*block.encode_header(), block.data)
+                    )
+                    size = sum(len(block.data) for block in group)
+                    yield _Batch(
+                        target, RestoreCursor(index, part, number + 1, serial + 1), serial, data, size
+                    )
+                    serial += 1
+
+
+def _read_parts(
+    backup: BackupReader, saved: SavedQueue, first: int, reader: ThreadPoolExecutor
+) -> Iterable[tuple[int, list[MessageBlock]]]:
+    """Yield the contents of a queue's message files, prefetching the next one while the current one is restored."""
+    prefetch: Future[list[MessageBlock]] | None = None
+    for part in range(first, len(saved.parts)):
+        blocks = (prefetch or reader.submit(backup.read_part, saved.parts[part])).result()
+        prefetch = (
+            reader.submit(backup.read_part, saved.parts[part + 1]) if part + 1 < len(saved.parts) else None
+        )
+        yield part, blocks

@@ -1,0 +1,595 @@
+"""Backup operations: create a backup, adopt backups from the store, and point-in-time recovery."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any, ClassVar, Final
+
+from django.utils import timezone
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import SourceKey
+from brokers.features.backups import console_database
+from brokers.features.backups.archive.coverage import Gap
+from brokers.features.backups.archive.extract import extract, select_tracks
+from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.consistent_cut import list_sources
+from brokers.features.backups.discovery import (
+    from_timestamp,
+    import_backup,
+    list_unregistered,
+    read_manifests,
+)
+from brokers.features.backups.errors import BackupError, StoreUnavailable
+from brokers.features.backups.integrity import check_backup, store_mismatch
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import Manifest, SkippedQueue, read_manifest, unavailable_entry
+from brokers.features.backups.selection import BackupScope, Selection, describe_selection
+from brokers.features.backups.store import Store
+from brokers.features.backups.writer import BackupWriter, list_skipped_queues
+from brokers.framework.operations.base import (
+    WRITES_CLUSTER,
+    BackgroundOperation,
+    Job,
+    OperationType,
+    Plan,
+    PreconditionFailed,
+    Report,
+    Step,
+    refuse_if,
+)
+from brokers.framework.operations.cluster_checks import format_names, format_queue_names, unsupported_reason
+from brokers.framework.operations.conservation import conversion_notice
+from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
+from brokers.framework.operations.risks import Risk
+from brokers.utils import plurals
+from brokers.utils.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
+from brokers.utils.formatting import duration, format_utc, size
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext, gettext_lazy, ngettext
+from brokers.utils.translatable import gettext as _
+
+MAX_LISTED_QUEUES: Final = 5
+"""Maximum number of queues that a plan lists by name."""
+MAX_UNAVAILABLE_NAMES: Final = 20
+
+
+class BackUpParameters(Parameters):
+    queues: QueueKeys | None = Field(
+        default=None, description="Queues to back up, as pairs of virtual host and name. Default: all queues."
+    )
+    scheduled: Internal[bool] = Field(
+        default=False, description="True if the backup schedule started the backup."
+    )
+    console_only: Internal[bool] = Field(
+        default=False, description="True if the backup is made for the console's database only."
+    )
+    name: Internal[str] = Field(default="", description="Name of the new backup.")
+
+
+class BackUp(BackgroundOperation[BackUpParameters]):
+    """Creates a backup of the definitions and the selected queues. See ``selection.Selection``."""
+
+    name: ClassVar[str] = "backup"
+    title = gettext_lazy("Backup")
+    can_be_partial = True
+    access = WRITES_CLUSTER
+    parameter_model = BackUpParameters
+    unit: ClassVar[str] = "bytes"
+
+    def target(self, params: BackUpParameters) -> str:
+        return describe_selection(params.queues)
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: BackUpParameters) -> Plan[BackUpParameters]:
+        selection = params.queues
+        backup_scope = BackupScope(selection)
+        store, keys = Store(), Keys.load()
+        content = cluster.content()
+        queues = cluster.snapshot().queues
+        included, excluded = (
+            list_sources(queues, content, backup_scope),
+            list_skipped_queues(queues, content, backup_scope),
+        )
+        resolved = params.replace(name=f"{row.slug}-{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}")
+        if selection and len(included) + len(excluded) < len(selection):
+            raise PreconditionFailed(gettext("Some of the selected queues no longer exist."))
+        delayed = sum(len(key) > 2 for key in included)
+        numbers = {
+            "messages": plurals.messages(sum(source.messages for source in included.values())),
+            "queues": plurals.queues(len(included) - delayed),
+            "size": size(sum(source.bytes or 0 for source in included.values())),
+            "store": store.url,
+        }
+        uses_history = backs_up_history(cluster)
+        if selection == [] or (uses_history and not included):
+            lines = [
+                gettext("All definitions will be saved to %(store)s. No messages will be saved.") % numbers
+            ]
+        elif uses_history:
+            lines = [
+                gettext(
+                    "All definitions and the history of %(queues)s (%(messages)s) will be saved to %(store)s."
+                )
+                % numbers,
+                gettext(
+                    "The history includes acknowledged messages, because RabbitMQ does not report which "
+                    "messages were acknowledged."
+                ),
+            ]
+        else:
+            lines = [
+                gettext(
+                    "All definitions and %(messages)s from %(queues)s (%(size)s of message bodies) will be "
+                    "saved to %(store)s."
+                )
+                % numbers,
+                gettext(
+                    "The backup is a consistent snapshot of every message confirmed before it starts. It "
+                    "reads from followers and does not interrupt traffic."
+                ),
+            ]
+        lines.append(
+            gettext(
+                "A signed manifest will list the SHA-256 checksum of every file. The backup will "
+                "be encrypted."
+            )
+            if keys.encrypting
+            else gettext(
+                "A signed manifest will list the SHA-256 checksum of every file. The backup will not be "
+                "encrypted because MQ_BACKUP_KEY is not set."
+            )
+        )
+        if console_database.is_included(row, selection):
+            lines.append(gettext("The backup includes the console's database."))
+        if delayed:
+            lines.append(
+                format_plural(
+                    "Messages waiting in %(count)s delayed exchange will be saved with their delivery times.",
+                    "Messages waiting in %(count)s delayed exchanges will be saved with their delivery "
+                    "times.",
+                    delayed,
+                )
+            )
+        warnings = list(_exclusion_warnings(excluded, uses_history=uses_history))
+        if leaderless := [key for key, source in included.items() if source.leader is None]:
+            text = gettext("The backup will be partial unless these queues elect a leader in time: %s.")
+            warnings.append(text % _format_queues(leaderless))
+        if incomplete := [
+            queue
+            for queue in queues
+            if queue.key in included and (queue.messages or 0) > included[queue.key].messages
+        ]:
+            text = gettext(
+                "These queues will be saved only partially: %s. Their history lacks messages published "
+                "before it was enabled or through the default exchange."
+            )
+            warnings.append(text % format_queue_names(incomplete, MAX_LISTED_QUEUES))
+        risks = (Risk("loss", mismatch),) if (mismatch := store_mismatch(store)) else ()
+        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=risks)
+
+    def steps(self, cluster: Cluster, job: Job[BackUpParameters]) -> Generator[Step, None, dict[str, Any]]:
+        operation = models.Operation.objects.get(pk=job.pk)
+        backup, _ = models.Backup.objects.get_or_create(
+            operation=operation,
+            defaults={
+                "cluster": operation.cluster,
+                "name": job.params.name,
+                "scheduled": job.params.scheduled,
+            },
+        )
+        keys = Keys.load()
+        if backup.cut is not None and backup.encrypted != (keys.encrypting is not None):
+            raise BackupError(
+                gettext("MQ_BACKUP_KEY was set or unset during this backup; create a new backup")
+            )
+        total = None
+        last = 0
+        for done, note in BackupWriter(cluster, backup, keys, Store()).steps(job.params.queues):
+            if total is None:
+                backup_scope = BackupScope(job.params.queues)
+                included = list_sources(cluster.snapshot().queues, cluster.content(), backup_scope)
+                total = sum(source.bytes or 0 for source in included.values())
+            # A worker that takes over in the middle of a part would have to read it again.
+            yield Step(
+                {"backup": backup.pk},
+                done,
+                max(done, total),
+                done - last,
+                note,
+                is_uninterruptible=done == last,
+            )
+            last = done
+        return {
+            "backup": backup.pk,
+            "name": backup.name,
+            "queues": backup.queues.count(),
+            "messages": backup.messages,
+            "bytes": backup.size,
+            "stored": backup.stored,
+            "removed_messages": backup.removed_messages,
+            "converted": sum(backup.queues.values_list("converted", flat=True)),
+            "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
+            **partial_fields([SkippedQueue(**row) for row in backup.unavailable]),
+        }
+
+    def verify_result(
+        self, cluster: Cluster, params: BackUpParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return _read_back(result, params.queues)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = gettext("Saved %(messages)s from %(queues)s (%(size)s, %(stored)s stored).") % {
+            "messages": plurals.messages(result["messages"]),
+            "queues": plurals.queues(result["queues"]),
+            "size": size(result["bytes"]),
+            "stored": size(result["stored"]),
+        }
+        if result["removed_messages"]:
+            text += " " + format_plural(
+                "%(count)s message was settled and removed before it could be read.",
+                "%(count)s messages were settled and removed before they could be read.",
+                result["removed_messages"],
+            )
+        if result.get("converted"):
+            text += " " + _("Note: %s") % conversion_notice(result["converted"])
+        return text
+
+
+def owner_of_backup(row: models.Cluster, name: str) -> Resource:
+    """Return the cluster that the backup ``name`` belongs to, relative to ``row``.
+
+    All clusters share one store, so a backup that the console does not list may come from any of them.
+    """
+    slug = models.Backup.objects.filter(name=name).values_list("cluster__slug", flat=True).first()
+    if slug is None:
+        return ALL_CLUSTERS
+    return CLUSTER if slug == row.slug else Resource(cluster=slug)
+
+
+def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]:
+    """Read a new backup from the store, and yield an error for each part that is missing.
+
+    Checksums are not compared here, because ``put_file`` has done that.
+    """
+    store = Store()
+    for backup in models.Backup.objects.filter(name=result["name"]):
+        check_backup(store, backup)
+    manifest = read_manifest(store, result["name"], Keys.load())
+    sizes = store.sizes(manifest.name)
+    for file in manifest.files:
+        if sizes.get(file.path) != file.size:
+            yield (
+                _("The file %s is missing from the store or has the wrong size. Create a new backup.")
+                % file.path
+            )
+    if manifest.messages != result["messages"]:
+        yield _("The stored manifest lists %(stored)s instead of %(saved)s.") % {
+            "stored": plurals.messages(manifest.messages),
+            "saved": f"{result['messages']:,}",
+        }
+    yield from partial_warnings(manifest.read_failures)
+    # A backup of the whole cluster omits some queues by design, and its plan lists them.
+    for row in manifest.left_out if selection else ():
+        if not row.unavailable:
+            yield _("The messages of %(queue)s were not saved. %(reason)s") % {
+                "queue": queue_name(row.vhost, row.name),
+                "reason": row.why,
+            }
+
+
+def partial_fields(unavailable: Sequence[SkippedQueue]) -> dict[str, Any]:
+    """Return the result fields that mark a backup as partial if any queues were ``unavailable``."""
+    keys = dict.fromkeys(row.key for row in unavailable)
+    return {"partial": bool(keys), "unavailable": [list(key) for key in keys]}
+
+
+def partial_warnings(unavailable: Sequence[SkippedQueue]) -> Iterator[str]:
+    """Yield a sentence that names the ``unavailable`` queues of a backup, and the reason for each of them."""
+    if keys := list(dict.fromkeys(row.key for row in unavailable)):
+        yield gettext("Partial backup: the messages of %(queues)s are missing or incomplete (%(names)s).") % {
+            "queues": plurals.queues(len(keys)),
+            "names": _format_queues(keys),
+        }
+    for row in unavailable:
+        yield _("%(queue)s: %(text)s") % {"queue": queue_name(row.vhost, row.name), "text": row.why}
+
+
+def _format_queues(keys: Sequence[SourceKey]) -> str:
+    return format_names([queue_name(key[0], key[1]) for key in keys], MAX_UNAVAILABLE_NAMES)
+
+
+def backs_up_history(cluster: Cluster) -> bool:
+    """Return whether backups contain whole queue histories, as they do on RabbitMQ.
+
+    RabbitMQ does not report which messages were settled, and only RabbitMQ can verify its definitions.
+    """
+    return bool(unsupported_reason(cluster, "archive"))
+
+
+def _exclusion_warnings(excluded: Sequence[SkippedQueue], *, uses_history: bool) -> Iterator[str]:
+    if not excluded:
+        return
+    names = ", ".join(row.name for row in excluded[:MAX_LISTED_QUEUES])
+    if len(excluded) > MAX_LISTED_QUEUES:
+        names += ", ..."
+    numbers = {
+        "count": f"{len(excluded):,}",
+        "messages": plurals.messages(sum(row.messages for row in excluded)),
+        "names": names,
+    }
+    if uses_history:
+        yield gettext(
+            "%(messages)s in %(queues)s will not be saved because history is not enabled (%(names)s). "
+            "Enable it under History on the queue's page."
+        ) % {**numbers, "queues": plurals.queues(len(excluded))}
+        return
+    yield (
+        ngettext(
+            "%(count)s queue with %(messages)s will not be saved because it exists only in the memory of "
+            "one node (exclusive, auto-delete or transient): %(names)s.",
+            "%(count)s queues with %(messages)s will not be saved because they exist only in the memory of "
+            "one node (exclusive, auto-delete or transient): %(names)s.",
+            len(excluded),
+        )
+        % numbers
+    )
+
+
+class AdoptBackupsParameters(ClusterParameters):
+    backups: Names = Field(description="Names of the backups in the backup store.")
+
+
+class AdoptBackups(OperationType[AdoptBackupsParameters]):
+    """Registers backups found in the store with the console. Changes neither the cluster nor the store."""
+
+    name: ClassVar[str] = "adopt-backups"
+    title = gettext_lazy("Adopt backups")
+    access = Access(reads=(ALL_CLUSTERS,), writes=(ALL_CLUSTERS,))  # the store is shared by all clusters
+    parameter_model = AdoptBackupsParameters
+
+    def target(self, params: AdoptBackupsParameters) -> str:
+        return adoption_target(params.backups)
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: AdoptBackupsParameters
+    ) -> Plan[AdoptBackupsParameters]:
+        unlisted = list_unregistered()
+        if not unlisted:
+            raise PreconditionFailed(_("%(store)s contains no backups to adopt.") % {"store": Store().url})
+        names = list(dict.fromkeys(params.backups))
+        if missing := [name for name in names if name not in unlisted]:
+            raise PreconditionFailed(
+                _("Backup %(name)s is not in %(store)s or has already been adopted.")
+                % {"name": missing[0], "store": Store().url}
+            )
+        candidates = list(read_manifests(names))
+        refuse_if(next((candidate.error for candidate in candidates if candidate.error), ""))
+        lines = [
+            _adoption_line(candidate.manifest) for candidate in candidates if candidate.manifest is not None
+        ]
+        lines.append(_("The backup store will not be modified."))
+        partial = [
+            candidate.name
+            for candidate in candidates
+            if candidate.manifest is not None and candidate.manifest.partial
+        ]
+        warnings = (_("These backups are partial: %s.") % format_names(partial),) if partial else ()
+        return Plan(tuple(lines), warnings, params=params.replace(cluster=row.slug, backups=names))
+
+    def run(self, cluster: Cluster, params: AdoptBackupsParameters, report: Report) -> dict[str, Any]:
+        row = models.Cluster.objects.get(slug=params.cluster)
+        store, keys = Store(), Keys.load()
+        known = set(models.Backup.objects.values_list("name", flat=True))
+        names = [name for name in params.backups if name not in known]
+        for name in names:
+            import_backup(row, read_manifest(store, name, keys))
+        return {"backups": names}
+
+    def verify_result(
+        self, cluster: Cluster, params: AdoptBackupsParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        rows = models.Backup.objects.filter(cluster__slug=params.cluster, completed__isnull=False)
+        for name in params.backups:
+            if not rows.filter(name=name).exists():
+                yield _("The backup %s is not listed for this cluster.") % name
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        count = len(result["backups"])
+        return format_plural(
+            "Adopted %(count)s backup. It can now be restored and verified.",
+            "Adopted %(count)s backups. They can now be restored and verified.",
+            count,
+        )
+
+
+def adoption_target(names: Sequence[str]) -> str:
+    """Return the operation target for adopting the backups ``names``."""
+    return names[0] if len(names) == 1 else f"{len(names):,} backups"
+
+
+def _adoption_line(manifest: Manifest) -> str:
+    return _("%(name)s will be adopted: %(cluster)s as of %(timestamp)s, %(messages)s.") % {
+        "name": manifest.name,
+        "cluster": manifest.cluster_name,
+        "timestamp": f"{timezone.localtime(from_timestamp(manifest.cut)):%Y-%m-%d %H:%M:%S}",
+        "messages": plurals.messages(manifest.messages),
+    }
+
+
+PROGRESS_INTERVAL_S: Final = 1.0
+"""Minimum interval between steps that only report progress."""
+MIN_REPORTED_IDLE_S: Final = 60.0
+"""The plan mentions an idle period before the requested time if it is at least this long."""
+
+
+class RecoveryParameters(Parameters):
+    archive: str = Field(description="Name of the archive.")
+    at: float = Field(description="Point in time to recover, as a Unix timestamp.")
+    store: str = Field(default="", description="URL of the archive's store. Default: the backup store.")
+    queues: QueueKeys | None = Field(default=None, description="Queues to recover. Default: all queues.")
+    name: Internal[str] = Field(default="", description="Name of the new backup.")
+
+
+class Recovery(BackgroundOperation[RecoveryParameters]):
+    """Point-in-time recovery: builds a backup from the state of an archive at a given time."""
+
+    name: ClassVar[str] = "recovery"
+    title = gettext_lazy("Point-in-time recovery")
+    can_be_partial = True
+    access = WRITES_CLUSTER
+    parameter_model = RecoveryParameters
+    public = False
+    unit: ClassVar[str] = ""
+
+    def target(self, params: RecoveryParameters) -> str:
+        moment = datetime.fromtimestamp(params.at, UTC)
+        return f"{params.archive} at {moment:%Y-%m-%d %H:%M:%S} UTC"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: RecoveryParameters
+    ) -> Plan[RecoveryParameters]:
+        archived, point = recovery_point(params)
+        queues = select_tracks(point, params.queues)
+        name = recovered_backup_name(row, point)
+        resolved = params.replace(name=name)
+        is_idle = not any(gap.overlaps(point.moment, params.at) for gap in archived.head.gaps)
+        lines = _recovery_lines(point, queues, name, params.at - point.moment if is_idle else 0.0)
+        warnings = recovery_warnings(row, archived, point, is_whole_cluster=params.queues is None)
+        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=gap_risks(point, params.queues))
+
+    def steps(self, cluster: Cluster, job: Job[RecoveryParameters]) -> Generator[Step, None, dict[str, Any]]:
+        operation = models.Operation.objects.get(pk=job.pk)
+        keys = Keys.load()
+        encrypted = keys.encrypting is not None
+        backup, _ = models.Backup.objects.get_or_create(
+            operation=operation,
+            defaults={"cluster": operation.cluster, "name": job.params.name, "encrypted": encrypted},
+        )
+        try:
+            if backup.encrypted != encrypted:
+                raise BackupError(
+                    gettext("MQ_BACKUP_KEY was set or unset during this recovery; start a new recovery")
+                )
+            archived, point = recovery_point(job.params)
+            tracks = select_tracks(point, job.params.queues)
+            if job.params.queues is None:
+                reason = gettext("The archive had no base snapshot of the queue at that time.")
+                backup.skipped_queues = [unavailable_entry(key, 0, reason) for key in point.missing]
+            last_report_at = 0.0
+            for at in extract(archived, point, tracks, backup, keys):
+                # A queue's state is computed in memory, so another worker cannot resume partway through it.
+                if not at.is_mid_queue or time.monotonic() - last_report_at >= PROGRESS_INTERVAL_S:
+                    last_report_at = time.monotonic()
+                    yield Step(
+                        {"backup": backup.pk},
+                        at.queues,
+                        len(tracks),
+                        0,
+                        at.note,
+                        is_uninterruptible=at.is_mid_queue,
+                    )
+        except StoreUnavailable:
+            raise
+        except BackupError:
+            Store().delete(backup.name)
+            backup.delete()
+            raise
+        return {
+            "backup": backup.pk,
+            "name": backup.name,
+            "moment": point.moment,
+            "queues": len(tracks),
+            "messages": backup.messages,
+            "bytes": backup.size,
+            **partial_fields([SkippedQueue(**row) for row in backup.unavailable]),
+        }
+
+    def verify_result(
+        self, cluster: Cluster, params: RecoveryParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return _read_back(result, params.queues)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return gettext("Recovered %(messages)s from %(queues)s as of %(timestamp)s into backup %(name)s.") % {
+            "messages": plurals.messages(result["messages"]),
+            "queues": plurals.queues(result["queues"]),
+            "timestamp": format_utc(result["moment"]),
+            "name": result["name"],
+        }
+
+
+def recovered_backup_name(row: models.Cluster, point: RecoveryPoint) -> str:
+    """Return a new name for the backup that is extracted from ``point``."""
+    return f"{row.slug}-at-{datetime.fromtimestamp(point.moment, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+
+
+def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, idle_s: float) -> Iterator[str]:
+    yield format_plural(
+        "The state of %(count)s queue and all definitions at %(timestamp)s, the latest archived point up to "
+        "the requested time, will be saved as backup %(name)s in %(store)s.",
+        "The state of %(count)s queues and all definitions at %(timestamp)s, the latest archived point up to "
+        "the requested time, will be saved as backup %(name)s in %(store)s.",
+        len(queues),
+        timestamp=format_utc(point.moment),
+        name=name,
+        store=Store().url,
+    )
+    stored = sum(base.stored for track in queues if (base := track.base) is not None)
+    yield gettext(
+        "The base snapshots (%(size)s stored) and all later changes will be read, verified and applied. "
+        "The number of unsettled messages is known only afterward."
+    ) % {"size": size(stored)}
+    yield gettext("No cluster will be modified. You can restore or verify the backup from its page.")
+    if idle_s >= MIN_REPORTED_IDLE_S:
+        yield gettext("The archiver's rounds in the %(time)s after that point found no changes.") % {
+            "time": duration(idle_s)
+        }
+
+
+def gap_risks(point: RecoveryPoint, queues: Selection) -> tuple[Risk, ...]:
+    """Return a risk for each gap in the archive that affects ``queues`` at the requested time."""
+    return tuple(Risk("loss", _describe_gap(gap)) for gap in point.gaps_of(queues))
+
+
+def _describe_gap(gap: Gap) -> str:
+    return _(
+        "The archive does not cover the requested time. It has a gap from %(start)s to %(end)s (%(queues)s: "
+        "%(reason)s). The result would be older or incomplete. Choose a time outside the gap."
+    ) % {
+        "start": format_utc(gap.start),
+        "end": _("now") if gap.rounded_end is None else format_utc(gap.rounded_end),
+        "queues": gap_scope(gap),
+        "reason": gap.label,
+    }
+
+
+def gap_scope(gap: Gap) -> str:
+    return queue_name(*gap.queue[:2]) if gap.queue else _("all queues")
+
+
+def recovery_warnings(
+    row: models.Cluster, archived: ArchiveReader, point: RecoveryPoint, *, is_whole_cluster: bool
+) -> Iterator[str]:
+    if point.missing and is_whole_cluster:
+        yield format_plural(
+            "%(count)s queue (%(first)s) will be skipped because its first base snapshot was incomplete at "
+            "that time.",
+            "%(count)s queues, including %(first)s, will be skipped because their first base snapshots "
+            "were incomplete at that time.",
+            len(point.missing),
+            first=point.missing[0][1],
+        )
+    if archived.cluster_name != row.name:
+        yield gettext("This archive belongs to another cluster (%(name)s).") % {"name": archived.cluster_name}
+
+
+def recovery_point(params: RecoveryParameters) -> tuple[ArchiveReader, RecoveryPoint]:
+    archived = ArchiveReader(ArchiveStore(params.store or None), params.archive, Keys.load())
+    return archived, archived.point_at(params.at)

@@ -1,0 +1,484 @@
+"""The operation that restores definitions and messages from a backup, optionally under new names."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any, ClassVar, Final
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import Definitions, SourceKey
+from brokers.adapters.types import Queue, QueueKey
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import Manifest, SavedQueue, SkippedQueue
+from brokers.features.backups.message_loader import RestoreCursor, RestoreTarget, restore_messages
+from brokers.features.backups.operations.backup import (
+    backs_up_history,
+    owner_of_backup,
+    partial_fields,
+    partial_warnings,
+)
+from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
+from brokers.features.backups.operations.restore_definitions import (
+    ACCESS_SECTIONS,
+    RestoredDefinitions,
+    RestoreParameters,
+)
+from brokers.features.backups.operations.restore_messages import (
+    counts_before,
+    restore_tallies,
+    restore_transfers,
+)
+from brokers.features.backups.reader import BackupReader, select_queues
+from brokers.features.backups.renaming import MAX_NAME_BYTES, Renaming
+from brokers.features.backups.required_definitions import saved_arguments
+from brokers.features.backups.store import Store
+from brokers.framework.operations.base import (
+    ADMINISTERS_CLUSTER,
+    Job,
+    Plan,
+    Step,
+    refuse_if,
+)
+from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.risks import Risk, is_accepted, risk_refusal, risks_of_alterations
+from brokers.utils import plurals
+from brokers.utils.authorization import CLUSTER, Access
+from brokers.utils.formatting import size
+from brokers.utils.translatable import format_plural, gettext, gettext_lazy, ngettext
+
+CHECKPOINT_INTERVAL_BYTES: Final = 8 << 20
+CHECKPOINT_INTERVAL_S: Final = 1.0
+"""Progress is saved after this time or after ``CHECKPOINT_INTERVAL_BYTES``, whichever comes first."""
+
+
+class _RestoreScope:
+    """The queues and the definitions that a restore with ``params`` takes from its backup."""
+
+    def __init__(self, cluster: Cluster, params: RestoreParameters) -> None:
+        self.archive = BackupReader(Store(), params.backup, Keys.load())
+        self.renaming = Renaming.parse(params.names, params.prefix)
+        self.queues = select_queues(self.archive.manifest, params.queues)
+        self.saved = self.archive.definitions()
+        self.targets = [
+            RestoreTarget(
+                queue,
+                self.renaming.target(queue.key),
+                f"{self.archive.manifest.name}:{queue.vhost}/{queue.name}",
+                queue.position_range(params.since, params.until),
+            )
+            for queue in self.queues
+        ]
+        self._content = cluster.content()
+        self._params = params
+
+    def definitions(self) -> RestoredDefinitions:
+        """Compare the definitions with the cluster's current ones."""
+        selection = self._params.queues
+        is_selective = self.archive.manifest.is_selective if selection is None else bool(selection)
+        return RestoredDefinitions(
+            self._content, self.saved, self.queues, self.renaming, self._params, is_selective=is_selective
+        )
+
+    def unavailable(self) -> list[SkippedQueue]:
+        """Return the entries of the requested queues whose messages the backup lacks."""
+        keys = {queue.key for queue in self.queues}
+        restores_all = self._params.queues is None
+        return [row for row in self.archive.manifest.read_failures if restores_all or row.key in keys]
+
+
+class Restore(MessageTransfer[RestoreParameters]):
+    """Restores a backup.
+
+    ``queues`` is a ``selection.Selection``, where ``[]`` selects none. If the backup or the restore covers
+    only selected queues, only the definitions that they need are created, unless ``all_definitions`` is set.
+    ``since`` and ``until`` apply to backups of queue histories.
+    """
+
+    name: ClassVar[str] = "restore"
+    title = gettext_lazy("Restore")
+    # Renaming diverts the saved messages, and restored bindings and policies divert future ones.
+    access = Access(reads=(CLUSTER,), writes=(CLUSTER,))
+    parameter_model = RestoreParameters
+    target_template = "backup {backup}"
+    irreversible = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: RestoreParameters
+    ) -> Plan[RestoreParameters]:
+        scope = _RestoreScope(cluster, params)
+        manifest, queues, renaming = scope.archive.manifest, scope.queues, scope.renaming
+        definitions = scope.definitions()
+        uid, present = definitions.cluster
+        refusals = _naming_refusals(queues, renaming, scope.saved, present, params.definitions)
+        refuse_if(next(chain(_selection_refusals(queues, cluster, params), refusals), ""))
+        existing = {queue.key: queue for queue in cluster.snapshot().queues}
+        warnings = [*partial_warnings(manifest.read_failures), *target_warnings(queues, renaming, existing)]
+        if manifest.cluster_name != row.name or manifest.cluster_id != uid:
+            warnings.append(
+                gettext("This backup belongs to another cluster (%(name)s).")
+                % {"name": manifest.cluster_name}
+            )
+        warnings += definitions.warnings()
+        warnings += _missing_queue_warnings(manifest)
+        warnings += _history_warnings(queues, params)
+        warnings.append(gettext("A restore can be undone only by purging or deleting the queues."))
+        lines = (*definitions.lines(), *_plan_lines(queues, renaming, params))
+        risks: tuple[Risk, ...] = ()
+        if (publisher := cluster.client_publisher()) is not None:
+            alterations, is_complete = inspect_backup(publisher, scope.archive, scope.targets)
+            risks = risks_of_alterations(alterations)
+            if not is_complete:
+                warnings.append(
+                    gettext(
+                        "Not all messages were inspected. The run checks the others first, and restores nothing if "
+                        "one would lose user_id, CC or BCC, unless you accept that risk."
+                    )
+                )
+        grants_access = any(item.section in ACCESS_SECTIONS for item in definitions.absent)
+        if grants_access and not row.allows(ADMINISTERS_CLUSTER):
+            refuse_if(
+                gettext(
+                    "These definitions restore broker users or permissions, which requires an administrator. "
+                    "Restore without the definitions, or ask an administrator."
+                )
+            )
+        return Plan(lines, tuple(warnings), params=params.replace(grants_access=grants_access), risks=risks)
+
+    def extra_access(self, row: models.Cluster, params: RestoreParameters) -> Iterator[Access]:
+        yield Access(reads=(owner_of_backup(row, params.backup),))
+        if params.grants_access:
+            yield ADMINISTERS_CLUSTER
+
+    def transfers(
+        self, row: models.Cluster, cluster: Cluster, params: RestoreParameters
+    ) -> Iterable[Transfer]:
+        scope = _RestoreScope(cluster, params)
+        return restore_transfers(cluster, scope.archive, scope.targets, scope.definitions().creatable)
+
+    def steps(self, cluster: Cluster, job: Job[RestoreParameters]) -> Generator[Step, None, dict[str, Any]]:
+        scope, content = _RestoreScope(cluster, job.params), cluster.content()
+        archive, queues = scope.archive, scope.queues
+        total = sum(target.saved.count_in_range(*target.position_range) for target in scope.targets)
+        # "run", "batch" and the order of the queues must be the same in every attempt, because the cluster
+        # uses them to deduplicate writes.
+        cursor: dict[str, Any] = {
+            "run": secrets.token_hex(16), "batch": job.batch_size(content.max_batch_messages),
+            "checked": 0, "definitions": None,
+            "at": [0, 0, 0, 1], "written": 0, "refused": 0, **job.cursor,
+        }  # fmt: skip
+        if job.was_interrupted and cursor["definitions"] is not None and not content.is_write_idempotent:
+            cursor["may_have_duplicates"] = True
+        files = [archive.manifest.definitions, *(part for queue in queues for part in queue.parts)]
+        publisher = None if is_accepted("alteration", job.params) else cluster.client_publisher()
+        owners = {part: target for target in scope.targets for part in target.saved.parts}
+        for file in files[cursor["checked"] :]:
+            archive.verify_file(file)
+            if publisher is not None and file in owners:
+                alterations = alterations_in_part(publisher, archive, owners[file], file)
+                refuse_if(risk_refusal(risks_of_alterations(alterations), job.params))
+            cursor["checked"] += 1
+            note = gettext("checking file %(number)s of %(count)s")
+            yield Step(
+                dict(cursor),
+                0,
+                total,
+                0,
+                note % {"number": f"{cursor['checked']:,}", "count": f"{len(files):,}"},
+            )
+        if "before" not in cursor:
+            row = models.Operation.objects.get(pk=job.pk).cluster
+            refuse_if(risk_refusal(self.assess_risks(row, cluster, job.params), job.params))
+            cursor["before"] = scope.definitions().before_import()
+            yield Step(dict(cursor), 0, total, 0, gettext("creating definitions"))
+        if "counts" not in cursor:
+            reasons = scope.definitions().create(grants_access=job.params.grants_access)
+            after = scope.definitions()
+            missing = after.missing(reasons)
+            cursor["definitions"] = {
+                "created": max(0, cursor["before"]["absent"] - len(missing)),
+                "missing": missing,
+            }
+            cursor["counts"] = counts_before(cluster, scope.targets, after.cluster[1], missing)
+            yield Step(dict(cursor), 0, total, 0, gettext("created the definitions"))
+        counts = cursor["counts"] = list(cursor["counts"])
+        # A target that could not be created stays in the list, because the cursor refers to positions in it.
+        targets = [
+            replace(target, position_range=(0, 0)) if record["skipped"] else target
+            for target, record in zip(scope.targets, counts, strict=True)
+        ]
+        cost = unsaved_bytes = 0
+        last_checkpoint_at = time.monotonic()
+        for batch in restore_messages(
+            content, archive, targets, cursor["run"], RestoreCursor(*cursor["at"]), cursor["batch"]
+        ):
+            position = batch.after
+            cursor["at"] = [position.target, position.part, position.group, position.serial]
+            record = counts[position.target]
+            counts[position.target] = {
+                **record,
+                "written": record["written"] + batch.written,
+                "refused": record["refused"] + batch.refused,
+            }
+            cursor["written"] += batch.written
+            cursor["refused"] += batch.refused
+            cost += batch.written + batch.refused
+            unsaved_bytes += batch.bytes
+            if (
+                job.rate
+                or unsaved_bytes >= CHECKPOINT_INTERVAL_BYTES
+                or time.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
+            ):
+                note = gettext("restoring %(queue)s") % {"queue": batch.target.key[1]}
+                handled = cursor["written"] + cursor["refused"]
+                yield Step({**cursor, "counts": list(counts)}, handled, total, cost, note)
+                cost = unsaved_bytes = 0
+                last_checkpoint_at = time.monotonic()
+        return {**self.partial_result(cursor), "counts": counts, **partial_fields(scope.unavailable())}
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the message counts, and the definitions that were created, are missing, or exist and differ."""
+        before, definitions = cursor.get("before") or {}, cursor.get("definitions") or {}
+        return {
+            "written": cursor.get("written", 0),
+            "refused": cursor.get("refused", 0),
+            "created": definitions.get("created", 0),
+            "missing": definitions.get("missing", {}),
+            "incomplete": before.get("incomplete", []),
+            "conflicts": before.get("conflicts", []),
+            "may_have_duplicates": cursor.get("may_have_duplicates", False),
+        }
+
+    def tallies(
+        self, cluster: Cluster, params: RestoreParameters, result: Mapping[str, Any]
+    ) -> Iterable[Tally]:
+        scope = _RestoreScope(cluster, params)
+        return restore_tallies(cluster, scope.saved, scope.targets, result["counts"])
+
+    def other_problems(
+        self, cluster: Cluster, params: RestoreParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        scope = _RestoreScope(cluster, params)
+        yield from partial_warnings(scope.unavailable())
+        yield from scope.definitions().problems(result)
+        if result["may_have_duplicates"]:
+            yield gettext(
+                "The restore was interrupted, so some messages may have been published twice. Duplicates have the "
+                "same x-restored-from header."
+            )
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = gettext("Restored %(written)s and created %(created)s.") % {
+            "written": plurals.messages(result["written"]),
+            "created": plurals.definitions(result["created"]),
+        }
+        if result["refused"]:
+            text += " " + format_plural(
+                "%(count)s message was rejected by a full queue.",
+                "%(count)s messages were rejected by full queues.",
+                result["refused"],
+            )
+        if result.get("missing"):
+            text += " " + gettext("Could not be created: %s.") % plurals.definitions(len(result["missing"]))
+        if result["conflicts"]:
+            text += " " + gettext("Already present with other values: %s.") % (
+                plurals.definitions(len(result["conflicts"]))
+            )
+        return text
+
+
+def _plan_lines(queues: Sequence[SavedQueue], renaming: Renaming, params: RestoreParameters) -> Iterator[str]:
+    regular_queues = [queue for queue in queues if not queue.delayed]
+    counts = {
+        queue.key: queue.count_in_range(*queue.position_range(params.since, params.until))
+        for queue in regular_queues
+    }
+    numbers = {
+        "messages": plurals.messages(sum(counts.values())),
+        "size": size(
+            sum(queue.bytes * counts[queue.key] // max(1, queue.messages) for queue in regular_queues)
+        ),
+        "queues": plurals.queues(len(regular_queues)),
+        "prefix": renaming.prefix,
+    }
+    if queues:
+        yield gettext("%(messages)s (%(size)s) will be republished to %(queues)s.") % numbers
+    if renaming.prefix:
+        yield gettext("Queues that are not renamed individually will get the prefix %(prefix)s.") % numbers
+    delayed = [queue for queue in queues if queue.delayed]
+    if delayed:
+        yield ngettext(
+            "%(messages)s will be restored to %(exchanges)s delayed exchange with their "
+            "remaining delay. Overdue messages are routed immediately.",
+            "%(messages)s will be restored to %(exchanges)s delayed exchanges with their "
+            "remaining delay. Overdue messages are routed immediately.",
+            len(delayed),
+        ) % {
+            "messages": plurals.messages(sum(queue.messages for queue in delayed)),
+            "exchanges": f"{len(delayed):,}",
+        }
+    for old, new in renaming.vhosts.items():
+        yield gettext("Virtual host %(old)s will be restored as %(new)s.") % {"old": old, "new": new}
+    for (_, old), new in renaming.exchanges.items():
+        yield gettext("Exchange %(old)s will be restored as %(new)s.") % {"old": old, "new": new}
+    for (_, old), new in renaming.queues.items():
+        yield gettext("Queue %(old)s will be restored as %(new)s.") % {"old": old, "new": new}
+    if renaming:
+        yield gettext(
+            "Bindings, dead-letter exchanges and alternate exchanges will use the new names. Policy "
+            "patterns are not changed."
+        )
+    if queues:
+        yield gettext(
+            "Each message gets an x-restored-from header and is treated as new, so its TTL restarts."
+        )
+    yield gettext("All files are verified before anything is written.")
+
+
+def _selection_refusals(
+    queues: Sequence[SavedQueue], cluster: Cluster, params: RestoreParameters
+) -> Iterator[str]:
+    """Yield the reasons why the selection cannot be restored into this cluster."""
+    delayed = next((queue.name for queue in queues if queue.delayed), None)
+    if delayed is not None and backs_up_history(cluster):
+        yield (
+            gettext("The messages in delayed exchange %s cannot be restored to RabbitMQ. Select only queues.")
+            % delayed
+        )
+    has_time_range = params.since is not None or params.until is not None
+    if has_time_range and not queues:
+        yield gettext("Choose at least one queue.")
+    elif has_time_range and not any(queue.moments for queue in queues):
+        yield gettext("This backup is a snapshot without arrival times. Remove the time range.")
+
+
+def _naming_refusals(
+    queues: Sequence[SavedQueue],
+    renaming: Renaming,
+    saved: Definitions,
+    present: Definitions,
+    with_definitions: bool,
+) -> Iterator[str]:
+    """Yield the reasons why the restore cannot use the requested names."""
+    unknown = renaming.unknown_names(saved)
+    if unknown:
+        yield gettext("Cannot rename %(name)r: the backup contains no object with that name.") % {
+            "name": unknown[0]
+        }
+    collisions = renaming.collisions(saved)
+    if collisions:
+        yield gettext("Two objects would both be named %(name)r.") % {"name": collisions[0]}
+    sources: dict[SourceKey, str] = {}
+    for queue in queues:
+        target = renaming.target(queue.key)
+        if len(target[1].encode()) > MAX_NAME_BYTES:
+            yield gettext("With this prefix, the name of %(name)s is longer than %(maximum)d bytes.") % {
+                "name": queue.name,
+                "maximum": MAX_NAME_BYTES,
+            }
+        if target in sources:
+            yield gettext("Both %(first)r and %(second)r would be restored into %(name)r.") % {
+                "first": sources[target],
+                "second": queue.name,
+                "name": target[1],
+            }
+        sources[target] = queue.name
+    yield from _name_conflicts(queues, renaming, saved, present, with_definitions)
+
+
+def _name_conflicts(
+    queues: Sequence[SavedQueue],
+    renaming: Renaming,
+    saved: Definitions,
+    present: Definitions,
+    with_definitions: bool,
+) -> Iterator[str]:
+    """Yield a refusal for each target name that an incompatible queue or exchange already has."""
+    renamed = renaming.apply(saved)
+    if with_definitions:
+        for section, table in (("exchanges", renaming.exchanges), ("queues", renaming.queues)):
+            existing = {(row["vhost"], row["name"]): row for row in present.get(section, ())}
+            for (vhost, _), new in table.items():
+                key = (renaming.vhost(vhost), new)
+                wanted = next(r for r in renamed[section] if (r["vhost"], r["name"]) == key)
+                if key in existing and any(
+                    wanted.get(p) != existing[key].get(p) for p in ("type", "arguments")
+                ):
+                    yield _conflict_message(section, new)
+    existing = {(row["vhost"], row["name"]): row for row in present.get("queues", ())}
+    exchanges = {(row["vhost"], row["name"]): row for row in present.get("exchanges", ())}
+    declared = saved_arguments(saved, queues)
+    for queue in queues:
+        vhost, name, *_ = renaming.target(queue.key)
+        if queue.delayed:
+            exchange = exchanges.get((vhost, name))
+            if exchange is not None and exchange["type"] != "x-delayed-message":
+                yield gettext(
+                    "Exchange %(name)r already exists and is not a delayed exchange. Choose another name."
+                ) % {"name": name}
+        elif (vhost, name) in existing and (vhost, queue.name) != (queue.vhost, name):
+            arguments = renaming.arguments(queue.vhost, declared[queue.vhost, queue.name])
+            if existing[vhost, name]["arguments"] != arguments:
+                yield _conflict_message("queues", name)
+
+
+def _conflict_message(section: str, name: str) -> str:
+    if section == "exchanges":
+        return gettext(
+            "Exchange %(name)r already exists with different settings than in the backup. Choose another "
+            "name."
+        ) % {"name": name}
+    return gettext(
+        "Queue %(name)r already exists with different settings than in the backup. Choose another name."
+    ) % {"name": name}
+
+
+def target_warnings(
+    queues: Sequence[SavedQueue], renaming: Renaming, existing: Mapping[QueueKey, Queue]
+) -> Iterator[str]:
+    targets = [renaming.target(queue.key) for queue in queues]
+    target_queues = [existing[target] for target in targets if len(target) == 2 and target in existing]
+    non_empty = [queue for queue in target_queues if queue.messages]
+    if non_empty:
+        yield format_plural(
+            "%(count)s of these queues already holds messages (%(messages)s). Restored messages are "
+            "appended, even if they are still in the queue.",
+            "%(count)s of these queues already hold messages (%(messages)s). Restored messages are "
+            "appended, even if they are still in the queue.",
+            len(non_empty),
+            messages=f"{sum(queue.messages or 0 for queue in non_empty):,}",
+        )
+    if any(queue.consumers for queue in target_queues):
+        yield gettext("The queues have consumers, which will receive the restored messages immediately.")
+
+
+def _history_warnings(queues: Sequence[SavedQueue], params: RestoreParameters) -> Iterator[str]:
+    """Warn that a RabbitMQ backup does not record which messages were settled."""
+    if not any(queue.moments for queue in queues):
+        return
+    if params.since is None and params.until is None:
+        yield gettext(
+            "RabbitMQ does not report which messages were settled. The restore publishes the newest "
+            "messages: as many as each queue held, plus about the last minute before the backup. Some may "
+            "already have been settled, and older unacked messages are missing. Specify a start time to "
+            "restore everything since then."
+        )
+    else:
+        yield gettext(
+            "Every message from that time range will be republished, including settled ones, because "
+            "RabbitMQ does not report which messages were settled."
+        )
+
+
+def _missing_queue_warnings(manifest: Manifest) -> Iterator[str]:
+    if left_out := [row for row in manifest.left_out if not row.unavailable]:
+        yield format_plural(
+            "The messages of %(count)s queue are not in this backup: %(first)s.",
+            "The messages of %(count)s queues are not in this backup: %(first)s and others.",
+            len(left_out),
+            first=left_out[0].name,
+        )

@@ -1,0 +1,42 @@
+"""Finds the messages of a backup that lose a property when they are restored into RabbitMQ."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from brokers.adapters.entries import headers_in
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, Alteration, ClientPublisher, properties_of
+from brokers.features.backups.manifest import File
+from brokers.features.backups.message_loader import RestoreTarget
+from brokers.features.backups.parts import clip_blocks
+from brokers.features.backups.reader import BackupReader
+
+
+def alterations_in_part(
+    publisher: ClientPublisher, archive: BackupReader, target: RestoreTarget, part: File
+) -> Counter[Alteration]:
+    """Count the restored messages of one file by alteration."""
+    counts: Counter[Alteration] = Counter()
+    for header, messages in Counter(
+        headers_in(clip_blocks(archive.read_part(part), *target.position_range))
+    ).items():
+        counts.update(dict.fromkeys(publisher.alterations(properties_of(header)), messages))
+    # The conversion from AMQP 1.0 happens in the backup, whose manifest counts it.
+    del counts["amqp10"]
+    return counts
+
+
+def inspect_backup(
+    publisher: ClientPublisher, archive: BackupReader, targets: Sequence[RestoreTarget]
+) -> tuple[Counter[Alteration], bool]:
+    """Count alterations for up to ``INSPECTION_TIMEOUT_S``. Also return whether all messages were inspected."""
+    counts: Counter[Alteration] = Counter()
+    deadline = time.monotonic() + INSPECTION_TIMEOUT_S
+    for target in targets:
+        for part in target.saved.parts:
+            if time.monotonic() > deadline:
+                return counts, False
+            counts += alterations_in_part(publisher, archive, target, part)
+    return counts, True

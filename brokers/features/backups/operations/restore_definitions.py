@@ -1,0 +1,222 @@
+"""The definitions of a restore: selecting, planning, importing and verifying them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Any, Final
+
+from pydantic import Field
+
+from brokers.adapters.definition_items import (
+    Definitions,
+    Item,
+    Omission,
+    compare,
+    definitions_of,
+    format_items,
+    items_of,
+)
+from brokers.adapters.entries import PAUSE_FIELD
+from brokers.adapters.interfaces.content import Content
+from brokers.features.backups.manifest import SavedQueue
+from brokers.features.backups.renaming import Renaming
+from brokers.features.backups.required_definitions import dependencies, destinations
+from brokers.framework.operations.parameters import (
+    Internal,
+    Name,
+    NonNegativeInt,
+    QueueKeys,
+    TransferParameters,
+)
+from brokers.utils import plurals
+from brokers.utils.translatable import gettext as _
+
+ACCESS_SECTIONS: Final = frozenset({"users", "permissions", "topic_permissions"})
+"""The sections that grant access, which an administrator may have revoked since the backup."""
+INCONCLUSIVE_FIELDS: Final = frozenset({"password_hash", "hashing_algorithm", "description", PAUSE_FIELD})
+"""Fields whose difference is no conflict.
+
+Hashes are salted, each broker has its own text for "/", and an operator may pause a queue for the restore.
+"""
+MAX_WARNINGS: Final = 100
+
+
+class RestoreParameters(TransferParameters):
+    backup: Name = Field(description="Name of the backup.")
+    definitions: bool = Field(
+        default=True, description="Create the missing definitions that the restored queues need."
+    )
+    all_definitions: bool = Field(
+        default=False, description="Create all missing definitions, even if only some queues are restored."
+    )
+    queues: QueueKeys | None = Field(
+        default=None, description="Queues to restore, as pairs of virtual host and name. Default: all queues."
+    )
+    prefix: Name = Field(default="", description="Prefix for the names of the restored queues.")
+    since: NonNegativeInt | None = Field(
+        default=None, description="Restore a history from this Unix timestamp."
+    )
+    until: NonNegativeInt | None = Field(
+        default=None, description="Restore a history up to this Unix timestamp."
+    )
+    names: Internal[list[list[str]]] = Field(
+        default=[], description="Renamings, each as kind, virtual host, old name and new name."
+    )
+    grants_access: Internal[bool] = Field(
+        default=False, description="True if the restore creates users or permissions."
+    )
+
+
+class RestoredDefinitions:
+    """The definitions that a restore with ``params`` has to create, compared with the cluster's.
+
+    The cluster is read once, when it is first needed.
+    """
+
+    def __init__(
+        self,
+        content: Content,
+        saved: Definitions,
+        queues: Sequence[SavedQueue],
+        renaming: Renaming,
+        params: RestoreParameters,
+        *,
+        is_selective: bool,
+        lists_others: bool = True,
+    ) -> None:
+        self._lists_others = lists_others
+        self._content = content
+        self._is_requested = params.definitions
+        self._is_whole = self._is_requested and (not is_selective or params.all_definitions)
+        # Brokers neither export nor import the exchanges that every virtual host has.
+        self._all = [
+            renaming.item(item)
+            for item in items_of(saved)
+            if not (item.section == "exchanges" and item.is_reserved)
+        ]
+        wanted = destinations(saved, queues, renaming)
+        if self._is_whole:
+            wanted = self._all + wanted
+        elif self._is_requested:
+            wanted += dependencies(self._all, {item for item in wanted if item.section == "queues"})
+        self.wanted = list(dict.fromkeys(wanted))
+        """The definitions to restore. Of equal items, the first one counts."""
+
+    @cached_property
+    def cluster(self) -> tuple[str, Definitions]:
+        """The ID and the definitions of the cluster."""
+        return self._content.definitions()
+
+    @cached_property
+    def absent(self) -> list[Item]:
+        """The definitions to restore that the cluster does not have."""
+        return compare(self.wanted, self.cluster[1])[0]
+
+    @cached_property
+    def omissions(self) -> list[Omission]:
+        """The missing definitions, or single settings of them, that the cluster does not support."""
+        omissions = list(self._content.unsupported(self.absent))
+        lost = {omission.item for omission in omissions if omission.is_whole}
+        reason = _("its source or destination cannot be created")
+        return omissions + [Omission(item, reason) for item in self.absent if not lost.isdisjoint(item.ends)]
+
+    @cached_property
+    def creatable(self) -> list[Item]:
+        """The missing definitions that the cluster supports, in the form in which it would create them."""
+        supported = self._adapted.keys() - {omission.item for omission in self.omissions if omission.is_whole}
+        return [self._adapted[item] for item in self.absent if item in supported]
+
+    @cached_property
+    def _adapted(self) -> dict[Item, Item]:
+        # The type of a queue can depend on its virtual host, so all items are converted together.
+        return {item: item for item in items_of(self._content.adapt_definitions(definitions_of(self.wanted)))}
+
+    @cached_property
+    def different(self) -> dict[Item, list[str]]:
+        """The definitions that exist in the cluster with other values, and the names of the differing fields."""
+        # A queue that names no type matches an existing queue of any type.
+        expected = (
+            item if item.section == "queues" else self._adapted.get(item, item) for item in self.wanted
+        )
+        return compare(expected, self.cluster[1])[1] if self._is_requested else {}
+
+    def lines(self) -> Iterator[str]:
+        """Yield the plan's sentences about the definitions."""
+        if self.creatable:
+            yield _("These missing definitions will be created: %s.") % format_items(self.creatable)
+        elif self._is_requested and not self.omissions:
+            yield _("No definitions are missing.")
+        if different := format_items(self.different):
+            yield _("These definitions differ from the backup and will not be changed: %s.") % different
+        present, wanted = set(items_of(self.cluster[1])), set(self.wanted)
+        if self._is_whole:
+            if new := format_items(present - wanted):
+                yield _("These definitions are not in the backup and will be kept: %s.") % new
+        elif self._is_requested and self._lists_others and (others := set(self._all) - present - wanted):
+            yield _(
+                "Not restored, because the selected queues do not need them: %s. To include them, choose to "
+                "restore all definitions (--all-definitions)."
+            ) % plurals.definitions(len(others))
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning for each definition or setting that the cluster does not support."""
+        for item in self.omissions[:MAX_WARNINGS]:
+            text = _("Cannot be created: %s.") if item.is_whole else _("Will be created incompletely: %s.")
+            yield text % item
+        if len(self.omissions) > MAX_WARNINGS:
+            yield _("More unsupported definitions, which the result will list: %s.") % (
+                f"{len(self.omissions) - MAX_WARNINGS:,}"
+            )
+
+    def before_import(self) -> dict[str, Any]:
+        """Return the missing count, conflicts and unsupported settings as JSON, for the report after the import."""
+        return {
+            "absent": len(self.absent),
+            "conflicts": [
+                item.label for item, fields in self.different.items() if set(fields) - INCONCLUSIVE_FIELDS
+            ],
+            "incomplete": [str(item) for item in self.omissions if not item.is_whole],
+        }
+
+    def create(self, *, grants_access: bool) -> dict[Item, str]:
+        """Create the missing definitions. Return the reason for each one that was not created."""
+        reason = _("it was deleted after the plan was confirmed")
+        denied = {
+            item: reason for item in self.creatable if item.section in ACCESS_SECTIONS and not grants_access
+        }
+        rejected = self._content.import_definitions(
+            definitions_of(item for item in self.creatable if item not in denied)
+        )
+        return denied | {
+            omission.item: omission.reason for omission in self.omissions + rejected if omission.is_whole
+        }
+
+    def missing(self, reasons: Mapping[Item, str]) -> dict[str, str]:
+        """Return the reason, by label, for each definition that is still missing after the import."""
+        transient = {
+            item
+            for item in self.wanted
+            if item.section in ("queues", "exchanges") and not self._content.exports(item)
+        }
+        return {
+            item.label: reasons.get(item) or _("the broker reported no error, but does not have it")
+            for item in self.absent
+            if item in reasons or transient.isdisjoint([item, *item.ends])
+        }
+
+    def problems(self, result: Mapping[str, Any]) -> Iterator[str]:
+        """Yield a sentence for each definition that is missing or differs from the backup after the import."""
+        for label, reason in self.missing(result["missing"]).items():
+            yield _("Not created: %(item)s: %(reason)s.") % {"item": label, "reason": reason.rstrip(".")}
+        for omission in result["incomplete"]:
+            yield _("Created incompletely: %s.") % omission
+        conflicts = set(result["conflicts"])
+        for item, all_fields in self.different.items():
+            if fields := [name for name in all_fields if name not in INCONCLUSIVE_FIELDS]:
+                text = (
+                    _("Already exists with other values, and was not changed: %(item)s (%(fields)s).")
+                    if item.label in conflicts
+                    else _("Created with other values than in the backup: %(item)s (%(fields)s).")
+                )
+                yield text % {"item": item.label, "fields": ", ".join(fields)}

@@ -1,0 +1,162 @@
+"""Checks that the destination queues of a restore can hold the messages, and counts them afterward."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from brokers.adapters.definition_items import Definitions, Item, items_of, policies_in
+from brokers.adapters.entries import priorities_in
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of
+from brokers.adapters.types import Queue, QueueKey
+from brokers.features.backups.message_loader import RestoreTarget
+from brokers.features.backups.parts import clip_blocks
+from brokers.features.backups.reader import BackupReader
+from brokers.features.backups.required_definitions import queue_from_definition, saved_arguments
+from brokers.framework.operations.conservation import (
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    preflight,
+    recount_bounded,
+)
+from brokers.utils.naming import queue_name
+
+MAX_SCANNED_BYTES: Final = 128 << 20
+"""Unpacked bytes that one plan reads to find the priorities of messages. Beyond that they count as unknown."""
+_ISOLATED: Final = "\0"
+"""A prefix that no real virtual host has, so that none of the cluster's policies applies."""
+
+
+def restore_transfers(
+    cluster: Cluster, archive: BackupReader, targets: Sequence[RestoreTarget], created: Sequence[Item]
+) -> Iterator[Transfer]:
+    """Describe the messages of ``targets``, given that the definitions ``created`` are imported first."""
+    existing = {queue.key: queue for queue in cluster.snapshot().queues}
+    new_queues = [queue_from_definition(item.row) for item in created if item.section == "queues"]
+    queues = {queue.key: queue for queue in new_queues} | existing
+    targets = [target for target in targets if target.key in queues]
+    policies = policies_in(created)
+    behaviors = cluster.topology().behaviors(list(queues.values()), policies)
+    sources = _source_behaviors(cluster, archive.definitions(), targets)
+    filled = [existing[key] for key in existing.keys() & {target.key for target in targets}]
+    queues |= {queue.key: queue for queue in recount_bounded(cluster, filled, behaviors)}
+    budget = MAX_SCANNED_BYTES
+    for target in targets:
+        saved, key = target.saved, (target.key[0], target.key[1])
+        queue, behavior, source = queues[key], behaviors[key], sources[saved.vhost, saved.name]
+        priorities = None
+        if behavior.priorities not in (source.priorities, Priorities()):
+            budget -= sum(part.raw for part in saved.parts)
+            priorities = priorities_of(archive, target) if budget >= 0 else None
+        # The size of a subset of the messages is unknown, so the total size is used as an upper bound.
+        messages = saved.count_in_range(*target.position_range)
+        yield Transfer(queue, behavior, messages, saved.bytes, source, priorities, converted=saved.converted)
+    if policies:
+        yield from _affected_by_policies(cluster, list(existing.values()), behaviors)
+
+
+def _affected_by_policies(
+    cluster: Cluster, queues: Sequence[Queue], after: Mapping[QueueKey, QueueBehavior]
+) -> Iterator[Transfer]:
+    """Yield a ``Transfer`` per existing queue whose messages a restored policy could drop or reorder."""
+    before = cluster.topology().behaviors(queues)
+    for queue in queues:
+        unknown = Transfer(
+            replace(queue, messages=0, bytes=0), after[queue.key], None, source=before[queue.key]
+        )
+        # Counting needs a connection per queue, so it is done only where the count can matter.
+        if unknown.source != unknown.behavior and any(preflight(unknown)):
+            [current] = recount_bounded(cluster, [cluster.recount(queue)], after)
+            yield replace(unknown, messages=current.messages, bytes=current.bytes)
+
+
+def _source_behaviors(
+    cluster: Cluster, saved: Definitions, targets: Sequence[RestoreTarget]
+) -> dict[QueueKey, QueueBehavior]:
+    """Return the effective settings that the backed-up queues had, under the policies in the backup."""
+    policies = policies_in(items_of(saved))
+    arguments = saved_arguments(saved, [target.saved for target in targets])
+    queues = [
+        queue_from_definition({"vhost": key[0], "name": key[1], "arguments": row})
+        for key, row in arguments.items()
+    ]
+    if not any(target.saved.moments for target in targets):
+        return {
+            queue.key: behavior_of(queue, PolicyMatcher().definition(queue, policies)) for queue in queues
+        }
+    # Only RabbitMQ's backups have a time index. They do not record the release, so the destination's rules apply.
+    behaviors = cluster.topology().behaviors(
+        [replace(queue, vhost=_ISOLATED + queue.vhost) for queue in queues],
+        [replace(policy, vhost=_ISOLATED + policy.vhost) for policy in policies],
+    )
+    return {(vhost.removeprefix(_ISOLATED), name): behavior for (vhost, name), behavior in behaviors.items()}
+
+
+def priorities_of(archive: BackupReader, target: RestoreTarget) -> frozenset[int | None]:
+    """Return the distinct values of the ``priority`` property among the messages of ``target``."""
+    blocks = (block for part in target.saved.parts for block in archive.read_part(part))
+    return priorities_in(clip_blocks(blocks, *target.position_range))
+
+
+def _current_queues(
+    cluster: Cluster, targets: Sequence[RestoreTarget], present: Definitions
+) -> dict[SourceKey, Queue]:
+    """Count the target queues that the definitions ``present`` list. A snapshot may not have new queues yet."""
+    keys = {target.key for target in targets}
+    listed = {queue.key: queue for queue in cluster.snapshot().queues}
+    queues = [
+        listed.get(queue.key, queue)
+        for queue in map(queue_from_definition, present.get("queues", ()))
+        if queue.key in keys
+    ]
+    return {queue.key: queue for queue in cluster.recount_all(queues)}
+
+
+def counts_before(
+    cluster: Cluster, targets: Sequence[RestoreTarget], present: Definitions, missing: Container[str]
+) -> list[dict[str, Any]]:
+    """Return the initial counts of each destination queue, which the restore updates and ``restore_tallies`` reads.
+
+    ``missing`` has the labels of the definitions that could not be created.
+    """
+    queues = _current_queues(cluster, targets, present)
+    records = []
+    for target in targets:
+        baseline = baseline_of(queues[target.key]) if target.key in queues else None
+        section = "exchanges" if target.saved.delayed else "queues"
+        is_missing = Item(section, {"vhost": target.key[0], "name": target.key[1]}).label in missing
+        records.append({"baseline": baseline, "written": 0, "refused": 0, "skipped": is_missing})
+    return records
+
+
+def restore_tallies(
+    cluster: Cluster,
+    definitions: Definitions,
+    targets: Sequence[RestoreTarget],
+    records: Sequence[Mapping[str, Any]],
+) -> Iterator[Tally]:
+    """Read the final counts of ``targets``, given the backup's ``definitions`` and the ``records`` of the run."""
+    queues = _current_queues(cluster, targets, cluster.content().definitions()[1])
+    behaviors = cluster.topology().behaviors(list(queues.values()))
+    sources = _source_behaviors(cluster, definitions, targets)
+    for target, record in zip(targets, records, strict=True):
+        saved, written = target.saved, record["written"]
+        expected = written + record["refused"]
+        if target.position_range == (0, MAX_POSITION) or record["skipped"]:
+            expected = saved.count_in_range(*target.position_range)
+        tally = Tally(queue_name(*target.key[:2]), expected, written)
+        if written and not saved.delayed:
+            if (queue := queues.get(target.key)) is None:
+                tally = replace(tally, arrived=0)
+            elif baseline := record.get("baseline"):
+                source = sources[saved.vhost, saved.name]
+                transfer = Transfer(queue, behaviors[queue.key], written, saved.bytes, source)
+                retained = count_retained(transfer, baseline)
+                tally = replace(retained, expected=retained.expected + expected - written)
+        yield tally

@@ -1,0 +1,249 @@
+"""The operation that restores one queue from the continuous archive: a recovery, followed by a restore."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, Final, TypeVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.definition_items import policies_in
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.queue_behavior import behavior_of
+from brokers.features.backups.archive.coverage import MAX_STALENESS_S, Gap
+from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.recovered_queue import RecoveredQueue
+from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.features.backups.manifest import SavedQueue
+from brokers.features.backups.operations.backup import (
+    Recovery,
+    RecoveryParameters,
+    gap_risks,
+    recovered_backup_name,
+    recovery_point,
+    recovery_warnings,
+)
+from brokers.features.backups.operations.restore import Restore, target_warnings
+from brokers.features.backups.operations.restore_definitions import RestoredDefinitions, RestoreParameters
+from brokers.features.backups.renaming import Renaming
+from brokers.features.backups.required_definitions import queue_from_definition
+from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step
+from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer, recount_bounded
+from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
+from brokers.utils import plurals
+from brokers.utils.formatting import format_utc, size
+from brokers.utils.generators import map_yields
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy
+
+COUNT_TIMEOUT_S: Final = 3.0
+"""The time for which a plan replays the archive to count the messages."""
+NO_RENAMING: Final = Renaming.parse([], "")
+
+T = TypeVar("T")
+
+
+class RestoreQueueParameters(TransferParameters, QueueParameters):
+    at: float | None = Field(
+        default=None,
+        allow_inf_nan=False,
+        description="Point in time, as a Unix timestamp. Default: just before the queue was last deleted.",
+    )
+    archive: Internal[str] = Field(default="", description="Name of the archive.")
+    store: Internal[str] = Field(default="", description="URL of the archive's store.")
+    backup: Internal[str] = Field(default="", description="Name of the intermediate backup.")
+    messages: Internal[int | None] = Field(default=None, description="Number of messages, if known.")
+    bytes: Internal[int | None] = Field(default=None, description="Size of the bodies, if known.")
+
+    def for_recovery(self) -> RecoveryParameters:
+        values = {"archive": self.archive, "store": self.store, "at": self.at, "name": self.backup}
+        return RecoveryParameters.load({**values, "queues": [[self.vhost, self.name]]})
+
+    def for_restore(self) -> RestoreParameters:
+        values = {"backup": self.backup, "accept_risks": self.accept_risks}
+        return RestoreParameters.load({**values, "queues": [[self.vhost, self.name]]})
+
+
+class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
+    """Restores a deleted queue with its arguments, bindings and messages from the continuous archive."""
+
+    name: ClassVar[str] = "restore-queue"
+    title = gettext_lazy("Restore queue")
+    access = Restore.access
+    required_capability = "archive"
+    parameter_model = RestoreQueueParameters
+    irreversible = True
+
+    def target(self, params: RestoreQueueParameters) -> str:
+        return queue_name(params.vhost, params.name)
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
+    ) -> Plan[RestoreQueueParameters]:
+        params, outages = _with_archive(row, params)
+        existing = {queue.key: queue for queue in cluster.snapshot().queues}
+        successor = existing.get((params.vhost, params.name))
+        if successor is not None and not successor.replicated:
+            raise PreconditionFailed(
+                _("%s now exists as an exclusive or in-memory queue. Delete that queue first.")
+                % self.target(params)
+            )
+        source = _ArchivedQueue(params)
+        point, recovered = source.point, source.replay()
+        params = params.replace(backup=recovered_backup_name(row, point))
+        values = {"queue": self.target(params), "timestamp": format_utc(point.moment)}
+        if recovered is None:
+            line = _(
+                "%(queue)s will be restored as of %(timestamp)s. Its log is too long to count the messages "
+                "in advance."
+            )
+        else:
+            params = params.replace(messages=recovered.messages, bytes=recovered.bytes)
+            values |= {"messages": plurals.messages(recovered.messages), "size": size(recovered.bytes)}
+            line = _("%(queue)s will be restored as of %(timestamp)s, with %(messages)s (%(size)s).")
+        lines = (
+            line % values,
+            *source.definitions(cluster).lines(),
+            _("Each message gets an x-restored-from header and is treated as new, so its TTL restarts."),
+            _("The recovered messages are also kept as backup %s.") % params.backup,
+        )
+        warnings = (
+            _(
+                "Messages that were published after the point in time are not restored. Those settled after it are."
+            ),
+            *recovery_warnings(row, source.archive, point, is_whole_cluster=False),
+            *target_warnings([source.saved], NO_RENAMING, existing),
+        )
+        risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.track.key)])
+        return Plan(lines, warnings, {"at": point.moment}, params, risks=risks)
+
+    def transfers(
+        self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
+    ) -> Iterator[Transfer]:
+        source = _ArchivedQueue(params)
+        definitions = source.definitions(cluster)
+        [archived] = [
+            queue_from_definition(item.row) for item in definitions.wanted if item.section == "queues"
+        ]
+        existing = [queue for queue in cluster.snapshot().queues if queue.key == archived.key]
+        policies = policies_in(definitions.creatable)
+        behaviors = cluster.topology().behaviors(existing or [archived], policies)
+        [queue] = recount_bounded(cluster, existing, behaviors) or [archived]
+        before = behavior_of(archived, PolicyMatcher().definition(archived, policies_in(definitions.wanted)))
+        yield Transfer(queue, behaviors[queue.key], params.messages, params.bytes, before)
+
+    def steps(
+        self, cluster: Cluster, job: Job[RestoreQueueParameters]
+    ) -> Generator[Step, None, dict[str, Any]]:
+        params, recovered = job.params, job.cursor.get("recovered")
+        if recovered is None:
+            recovered = yield from map_yields(
+                Recovery().steps(cluster, Job(job.pk, params.for_recovery())),
+                # The recovery counts queues, whereas this operation counts restored messages.
+                lambda step: replace(step, cursor={}, done=0, total=params.messages),
+            )
+            note = _("recovered the messages from the archive")
+            yield Step({"recovered": recovered}, 0, recovered["messages"], note=note)
+        restore = Job(
+            job.pk, params.for_restore(), _restore_cursor(job.cursor), job.rate, job.was_interrupted
+        )
+        result = yield from map_yields(
+            Restore().steps(cluster, restore),
+            lambda step: replace(step, cursor={"recovered": recovered, "restore": step.cursor}),
+        )
+        return {**result, "recovered": recovered}
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        return Restore().partial_result(_restore_cursor(cursor))
+
+    def tallies(
+        self, cluster: Cluster, params: RestoreQueueParameters, result: Mapping[str, Any]
+    ) -> Iterable[Tally]:
+        return Restore().tallies(cluster, params.for_restore(), result)
+
+    def other_problems(
+        self, cluster: Cluster, params: RestoreQueueParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        yield from Recovery().verify_result(cluster, params.for_recovery(), result["recovered"])
+        yield from Restore().other_problems(cluster, params.for_restore(), result)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return Restore().summary(result)
+
+
+def _restore_cursor(cursor: Mapping[str, Any]) -> dict[str, Any]:
+    return dict(cursor.get("restore", {}))
+
+
+def _with_archive(
+    row: models.Cluster, params: RestoreQueueParameters
+) -> tuple[RestoreQueueParameters, list[Gap]]:
+    """Choose the archive and the default point in time. Also return any outage between that and the deletion."""
+    outages = []
+    deletion = row.deleted_queues().filter(vhost=params.vhost, name=params.name).first()
+    archive = row.archives.first() if deletion is None else deletion.archive
+    if archive is None:
+        raise PreconditionFailed(_("This cluster has no archive. Enable the continuous archive first."))
+    if params.at is None:
+        if deletion is None:
+            raise PreconditionFailed(
+                _("The archive has not recorded a deletion of %s. Choose a point in time.")
+                % queue_name(params.vhost, params.name)
+            )
+        params = params.replace(at=deletion.last_archived)
+        if (noticed_at := deletion.deleted.timestamp()) - deletion.last_archived > MAX_STALENESS_S:
+            outages.append(Gap(deletion.last_archived, noticed_at, "outage"))
+    return params.replace(archive=archive.name, store=archive.store), outages
+
+
+class _ArchivedQueue:
+    """The queue that ``params`` name, at their point in time."""
+
+    archive: ArchiveReader
+    point: RecoveryPoint
+    track: Track
+
+    def __init__(self, params: RestoreQueueParameters) -> None:
+        self._params = params
+        self.archive, self.point = recovery_point(params.for_recovery())
+        track = next((track for track in self.point.queues if track.key == (params.vhost, params.name)), None)
+        if track is None:
+            raise PreconditionFailed(
+                _("The archive does not contain %(queue)s at %(timestamp)s. Choose another point in time.")
+                % {"queue": queue_name(params.vhost, params.name), "timestamp": format_utc(self.point.moment)}
+            )
+        self.track = track
+        self.saved = SavedQueue(
+            track.vhost, track.name, track.arguments, messages=0, bytes=0, gone=0, node="", parts=()
+        )
+
+    def definitions(self, cluster: Cluster) -> RestoredDefinitions:
+        """Compare the archived definitions that the queue needs with the cluster's."""
+        saved, params = self.archive.definitions(self.point), self._params.for_restore()
+        return RestoredDefinitions(
+            cluster.content(), saved, [self.saved], NO_RENAMING, params, is_selective=True, lists_others=False
+        )
+
+    def replay(self) -> RecoveredQueue | None:
+        """Return the state of the queue, or None if computing it takes longer than ``COUNT_TIMEOUT_S``."""
+        deadline = time.monotonic() + COUNT_TIMEOUT_S
+        frames = _run_until(self.archive.locate_frames(self.point, [self.track]), deadline)
+        if frames is None:
+            return None
+        return _run_until(self.archive.recover_queue(self.track, frames[self.track.group]), deadline)
+
+
+def _run_until(work: Generator[int, None, T], deadline: float) -> T | None:
+    """Return the result of ``work``, or None if it has not finished by the monotonic time ``deadline``."""
+    while time.monotonic() < deadline:
+        try:
+            next(work)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+    return None

@@ -1,0 +1,321 @@
+"""Operations that configure the backup schedule and continuous archiving."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, ClassVar, Final
+
+from django.utils import timezone
+from pydantic import Field, field_validator
+from pydantic_core import PydanticCustomError
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.features.backups.archive import runner
+from brokers.features.backups.deletion import expired
+from brokers.features.backups.store import Store
+from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, PreconditionFailed, Report
+from brokers.framework.operations.parameters import ClusterParameters, Internal, Name, NonNegativeInt
+from brokers.models import Archive, BackupSchedule
+from brokers.utils.formatting import duration
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
+from brokers.utils.translatable import gettext as _
+
+SCHEDULE_LIMITS: Final = {
+    "every": (gettext_lazy("Backup interval (minutes)"), 5, 60 * 24 * 31),
+    "keep_last": (gettext_lazy("Recent backups to keep"), 1, 1000),
+    "keep_daily": (gettext_lazy("Daily backups to keep"), 0, 3650),
+    "keep_weekly": (gettext_lazy("Weekly backups to keep"), 0, 520),
+    "keep_monthly": (gettext_lazy("Monthly backups to keep"), 0, 120),
+}
+"""The label, minimum and maximum of each numeric field."""
+RETENTION_FIELDS: Final = ("keep_last", "keep_daily", "keep_weekly", "keep_monthly")
+
+
+class BackupScheduleParameters(ClusterParameters):
+    enabled: bool | None = Field(default=None, description="Enable scheduled backups.")
+    due: Name | None = Field(default=None, description="Time of the next backup, in ISO 8601.")
+    every: NonNegativeInt | None = Field(
+        default=None,
+        title=gettext_noop("Backup interval (minutes)"),
+        description="Interval between backups, in minutes.",
+    )
+    keep_last: NonNegativeInt | None = Field(
+        default=None,
+        title=gettext_noop("Recent backups to keep"),
+        description="Number of most recent backups to keep.",
+    )
+    keep_daily: NonNegativeInt | None = Field(
+        default=None,
+        title=gettext_noop("Daily backups to keep"),
+        description="Number of daily backups to keep.",
+    )
+    keep_weekly: NonNegativeInt | None = Field(
+        default=None,
+        title=gettext_noop("Weekly backups to keep"),
+        description="Number of weekly backups to keep.",
+    )
+    keep_monthly: NonNegativeInt | None = Field(
+        default=None,
+        title=gettext_noop("Monthly backups to keep"),
+        description="Number of monthly backups to keep.",
+    )
+
+    @field_validator("due")
+    @classmethod
+    def _check_due(cls, value: str | None) -> str | None:
+        if value is None:
+            return None
+        try:
+            year = datetime.fromisoformat(value).year
+        except ValueError:
+            raise PydanticCustomError("datetime", "Input should be a date and time in ISO 8601") from None
+        if not 1970 < year < 9000:  # other years can overflow in some time zones
+            raise PydanticCustomError("datetime", "The year should be between 1971 and 8999")
+        return value
+
+
+class SetBackupSchedule(OperationType[BackupScheduleParameters]):
+    """Updates the backup schedule. Omitted parameters are unchanged, and the cluster is not modified."""
+
+    name: ClassVar[str] = "set-backup-schedule"
+    title = gettext_lazy("Set backup schedule")
+    access = WRITES_CLUSTER
+    parameter_model = BackupScheduleParameters
+    irreversible = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: BackupScheduleParameters
+    ) -> Plan[BackupScheduleParameters]:
+        before, after = current_schedule(row), updated_schedule(row, params)
+        basis = schedule_values(before)
+        _check_limits(after, SCHEDULE_LIMITS)
+        resolved = params.replace(**schedule_values(after), cluster=row.slug)
+        return Plan(tuple(_schedule_lines(after)), tuple(schedule_warnings(row, params)), basis, resolved)
+
+    def run(self, cluster: Cluster, params: BackupScheduleParameters, report: Report) -> dict[str, Any]:
+        row = models.Cluster.objects.get(slug=params.cluster)
+        updated_schedule(row, params).save()
+        return params.public_values()
+
+    def verify_result(
+        self, cluster: Cluster, params: BackupScheduleParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        stored = BackupSchedule.objects.filter(cluster__slug=params.cluster).first()
+        # "due" is left out: the scheduler advances it as soon as it has started a backup.
+        return _unsaved_value_problems(stored, params.model_dump(include={"enabled", *SCHEDULE_LIMITS}))
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Saved the backup schedule.") if result["enabled"] else _("Disabled scheduled backups.")
+
+
+def _check_limits(values: object, limits: Mapping[str, tuple[object, int, int]]) -> None:
+    for name, (label, minimum, maximum) in limits.items():
+        if not minimum <= getattr(values, name) <= maximum:
+            bounds = {"label": label, "minimum": f"{minimum:,}", "maximum": f"{maximum:,}"}
+            raise PreconditionFailed(_("%(label)s must be between %(minimum)s and %(maximum)s.") % bounds)
+
+
+def _unsaved_value_problems(
+    stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]
+) -> Iterator[str]:
+    """Yield a sentence for each ``expected`` value, other than None, that the ``stored`` row does not have."""
+    for name, value in expected.items():
+        if value is not None and (actual := getattr(stored, name, None)) != value:
+            text = _("The stored value of %(name)s is %(actual)s instead of %(expected)s.")
+            yield text % {"name": name, "actual": actual, "expected": value}
+
+
+def current_schedule(row: models.Cluster) -> BackupSchedule:
+    """Return the cluster's schedule, or an unsaved one that is due now."""
+    now = timezone.now().replace(second=0, microsecond=0)
+    return row.backup_schedules.first() or BackupSchedule(cluster=row, due=now)
+
+
+def schedule_values(schedule: BackupSchedule) -> dict[str, Any]:
+    """Return a schedule as operation parameters."""
+    numbers = {name: getattr(schedule, name) for name in SCHEDULE_LIMITS}
+    return {"enabled": schedule.enabled, "due": schedule.due.isoformat(), **numbers}
+
+
+def updated_schedule(row: models.Cluster, params: BackupScheduleParameters) -> BackupSchedule:
+    """Return the schedule with ``params`` applied, unsaved."""
+    schedule = current_schedule(row)
+    for name, value in params.model_dump(include={"enabled", *SCHEDULE_LIMITS}, exclude_none=True).items():
+        setattr(schedule, name, value)
+    if params.due is not None:
+        due = datetime.fromisoformat(params.due)
+        schedule.due = due if due.tzinfo is not None else due.replace(tzinfo=UTC)
+    return schedule
+
+
+def schedule_warnings(row: models.Cluster, params: BackupScheduleParameters) -> Iterator[str]:
+    """Yield a warning for each way in which ``params`` reduce the cluster's protection."""
+    before, after = row.backup_schedules.first(), updated_schedule(row, params)
+    if before is None:
+        return
+    if before.enabled and not after.enabled:
+        yield _("The cluster will no longer be backed up automatically. Existing backups are kept.")
+    elif before.enabled:
+        yield from _postponement_warnings(before, after)
+    # Warn even if the schedule is disabled, because it may be enabled again.
+    if any(getattr(after, name) < getattr(before, name) for name in RETENTION_FIELDS):
+        completed = list(row.backups.filter(completed__isnull=False, scheduled=True))
+        expired_count = len(expired(completed, *(getattr(after, name) for name in RETENTION_FIELDS)))
+        yield format_plural(
+            "Retention is reduced: %(count)s existing backup will be permanently deleted within minutes.",
+            "Retention is reduced: %(count)s existing backups will be permanently deleted within minutes.",
+            expired_count,
+        )
+
+
+def _postponement_warnings(before: BackupSchedule, after: BackupSchedule) -> Iterator[str]:
+    if after.every > before.every:
+        yield _("More data can be lost: backups will run every %(after)s instead of every %(before)s.") % {
+            "after": duration(60 * after.every),
+            "before": duration(60 * before.every),
+        }
+    if after.due > max(before.due, timezone.now()) + timedelta(minutes=before.every):
+        yield _("The next backup will be postponed to %(timestamp)s.") % {
+            "timestamp": _format_time(after.due)
+        }
+
+
+def _schedule_lines(after: BackupSchedule) -> Iterator[str]:
+    if not after.enabled:
+        yield _("Backups will only be created manually.")
+        return
+    yield _("The whole cluster will be backed up every %(time)s. The next backup is at %(timestamp)s.") % {
+        "time": duration(60 * after.every),
+        "timestamp": _format_time(after.due),
+    }
+    yield _(
+        "Retention: the last %(keep_last)s backups, %(keep_daily)s daily, %(keep_weekly)s weekly and "
+        "%(keep_monthly)s monthly backups, and the latest verified backup. Manual backups are always "
+        "kept."
+    ) % {name: f"{getattr(after, name):,}" for name in RETENTION_FIELDS}
+
+
+def _format_time(moment: datetime) -> str:
+    return f"{timezone.localtime(moment):%Y-%m-%d %H:%M} ({timezone.get_current_timezone_name()})"
+
+
+ARCHIVE_LIMITS: Final = {
+    "base_hours": (gettext_lazy("Base snapshot interval for busy queues (hours)"), 1, 24 * 31),
+    "keep_days": (gettext_lazy("Retention (days)"), 1, 3650),
+}
+"""The label, minimum and maximum of each numeric field."""
+
+
+class ArchiveParameters(ClusterParameters):
+    enabled: bool | None = Field(default=None, description="Enable continuous archiving.")
+    new: bool = Field(default=False, description="Start a new archive instead of continuing the current one.")
+    base_hours: NonNegativeInt | None = Field(
+        default=None,
+        title=gettext_noop("Base snapshot interval for busy queues (hours)"),
+        description="Hours between base snapshots of a busy queue.",
+    )
+    keep_days: NonNegativeInt | None = Field(
+        default=None, title=gettext_noop("Retention (days)"), description="Retention of the archive, in days."
+    )
+    store: Internal[str] = Field(default="", description="URL of the store. Default: the backup store.")
+    encrypted: Internal[bool | None] = Field(
+        default=None, description="Encrypt the archive. Default: if a key is configured."
+    )
+
+
+class SetArchive(OperationType[ArchiveParameters]):
+    """Enables, updates or disables continuous archiving. Omitted parameters are unchanged.
+
+    Only management commands can set ``store`` and ``encrypted``.
+    """
+
+    name: ClassVar[str] = "set-archive"
+    title = gettext_lazy("Set archive")
+    access = WRITES_CLUSTER
+    parameter_model = ArchiveParameters
+    irreversible = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: ArchiveParameters
+    ) -> Plan[ArchiveParameters]:
+        current = current_archive(row)
+        resolved = params.replace(
+            cluster=row.slug,
+            enabled=current.enabled if params.enabled is None else params.enabled,
+            base_hours=current.base_hours if params.base_hours is None else params.base_hours,
+            keep_days=current.keep_days if params.keep_days is None else params.keep_days,
+        )
+        basis = {
+            "archive": current.name,
+            "enabled": current.enabled,
+            **{name: getattr(current, name) for name in ARCHIVE_LIMITS},
+        }
+        _check_limits(resolved, ARCHIVE_LIMITS)
+        if resolved.enabled:
+            cluster.logs()  # raises if the cluster has no logs to archive
+        return Plan(
+            tuple(_archive_lines(current, resolved)), tuple(archive_warnings(row, resolved)), basis, resolved
+        )
+
+    def run(self, cluster: Cluster, params: ArchiveParameters, report: Report) -> dict[str, Any]:
+        row = models.Cluster.objects.get(slug=params.cluster)
+        if not params.enabled:
+            runner.disable(row)
+            return {"enabled": False, "name": current_archive(row).name}
+        archive = runner.enable(
+            row, **params.model_dump(include={"store", "encrypted", "new", *ARCHIVE_LIMITS})
+        )
+        return {"enabled": True, "name": archive.name}
+
+    def verify_result(
+        self, cluster: Cluster, params: ArchiveParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        stored = Archive.objects.filter(cluster__slug=params.cluster, enabled=True).first()
+        if params.enabled:
+            yield from _unsaved_value_problems(
+                stored, {"name": result["name"], **params.model_dump(include=set(ARCHIVE_LIMITS))}
+            )
+        elif stored is not None:
+            yield _("The archive %s is still enabled.") % stored.name
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        if result["enabled"]:
+            return _("Enabled continuous archiving to %(name)s.") % {"name": result["name"]}
+        return _("Disabled continuous archiving. Archived data is kept.")
+
+
+def current_archive(row: models.Cluster) -> Archive:
+    """Return the cluster's latest archive, or an unsaved, disabled one."""
+    return row.archives.first() or Archive(cluster=row, enabled=False)
+
+
+def archive_warnings(row: models.Cluster, params: ArchiveParameters) -> Iterator[str]:
+    """Yield a warning for each way in which ``params`` reduce the cluster's protection."""
+    current = current_archive(row)
+    if not params.enabled:
+        if current.enabled:
+            yield _("Point-in-time recovery will not be possible for any time from now on.")
+    elif (
+        current.pk is not None
+        and (params.keep_days or current.keep_days) < current.keep_days
+        and not params.new
+    ):
+        yield _("Archived data older than %(days)s days will be deleted and can no longer be recovered.") % {
+            "days": f"{params.keep_days:,}"
+        }
+
+
+def _archive_lines(current: Archive, params: ArchiveParameters) -> Iterator[str]:
+    if not params.enabled:
+        yield _("Continuous archiving will be disabled. Archived data is kept.")
+        return
+    if current.pk is None or params.new:
+        yield _("A new archive will be started in %(store)s.") % {"store": params.store or Store().url}
+    else:
+        yield _("Archive %(name)s will be continued.") % {"name": current.name}
+    yield _(
+        "Changes to all durable queues are archived continuously and retained for %(keep_days)s days. Busy "
+        "queues get a new base snapshot every %(base_hours)s hours."
+    ) % {"keep_days": f"{params.keep_days:,}", "base_hours": f"{params.base_hours:,}"}

@@ -1,0 +1,263 @@
+"""Verifies a backup by restoring it into a temporary cluster and comparing the contents."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import closing
+from itertools import accumulate
+from typing import Any, ClassVar, Final, TypeVar
+
+from django.conf import settings
+from django.utils import timezone
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.definition_items import compare, format_items, items_of
+from brokers.adapters.embedded.scratch import scratch_cluster
+from brokers.adapters.entries import BlockReader, MessageBlock
+from brokers.adapters.errors import ClusterError
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import Content, Definitions, SourceKey
+from brokers.features.backups.errors import BackupError
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import read_manifest
+from brokers.features.backups.message_loader import RestoreTarget, restore_messages
+from brokers.features.backups.operations.backup import (
+    backs_up_history,
+    owner_of_backup,
+    partial_fields,
+    partial_warnings,
+)
+from brokers.features.backups.parts import MessageDigest
+from brokers.features.backups.reader import BackupReader, regroup_blocks
+from brokers.features.backups.store import Store
+from brokers.framework.operations.base import (
+    RETRYABLE_ERRORS,
+    WRITES_CLUSTER,
+    BackgroundOperation,
+    Job,
+    Plan,
+    PreconditionFailed,
+    Step,
+)
+from brokers.framework.operations.parameters import Name, Parameters
+from brokers.utils import plurals
+from brokers.utils.authorization import Access
+from brokers.utils.formatting import size
+from brokers.utils.translatable import gettext, gettext_lazy
+
+PROGRESS_INTERVAL_S: Final = 0.5
+
+T = TypeVar("T")
+
+
+def throttle(seconds: float, items: Iterable[T]) -> Iterator[T]:
+    """Consume all ``items``, yielding at most one every ``seconds``."""
+    last = time.monotonic()
+    for item in items:
+        if time.monotonic() - last >= seconds:
+            yield item
+            last = time.monotonic()
+
+
+class VerifyParameters(Parameters):
+    backup: Name = Field(description="Name of the backup.")
+
+
+class VerifyBackup(BackgroundOperation[VerifyParameters]):
+    """Verifies a backup. The run cannot be resumed: if its process dies, another starts over."""
+
+    name: ClassVar[str] = "verify"
+    title = gettext_lazy("Verify")
+    can_be_partial = True
+    access = WRITES_CLUSTER
+    parameter_model = VerifyParameters
+    target_template = "backup {backup}"
+    unit: ClassVar[str] = ""
+
+    def extra_access(self, row: models.Cluster, params: VerifyParameters) -> Iterator[Access]:
+        yield Access(writes=(owner_of_backup(row, params.backup),))
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: VerifyParameters) -> Plan[VerifyParameters]:
+        manifest = BackupReader(Store(), params.backup, Keys.load()).manifest
+        if backs_up_history(cluster) and not manifest.messages:
+            reason = gettext(
+                "This backup contains only definitions, which only RabbitMQ can verify. A restore checks "
+                "the files before it changes anything."
+            )
+            raise PreconditionFailed(reason)
+        lines = (
+            (
+                gettext(
+                    "All %(files)s files will be checked. Then %(messages)s (%(size)s) will be restored "
+                    "into a temporary single-node cluster on free ports, read back and compared. The "
+                    "definitions are not verified, because only RabbitMQ can do that."
+                )
+                if backs_up_history(cluster)
+                else gettext(
+                    "All %(files)s files will be checked. Then all definitions and %(messages)s (%(size)s) "
+                    "will be restored into a temporary single-node cluster on free ports, read back and "
+                    "compared."
+                )
+            )
+            % {
+                "files": f"{len(manifest.files):,}",
+                "messages": plurals.messages(manifest.messages),
+                "size": size(manifest.bytes),
+            },
+            gettext(
+                "The running cluster is not affected. Verification needs enough free disk space for all "
+                "messages in the backup."
+            ),
+        )
+        return Plan(lines, tuple(partial_warnings(manifest.read_failures)), params=params)
+
+    def steps(self, cluster: Cluster, job: Job[VerifyParameters]) -> Generator[Step, None, dict[str, Any]]:
+        rows = models.Backup.objects.filter(name=job.params.backup)
+        try:
+            result = yield from _verify_backup(
+                job.params.backup, with_definitions=not backs_up_history(cluster)
+            )
+        except RETRYABLE_ERRORS:
+            raise
+        except ClusterError as error:
+            rows.update(problem=str(error), verified=None)
+            raise
+        rows.update(problem="", verified=timezone.now())
+        return result
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return an empty result, because an incomplete verification proves nothing."""
+        return {}
+
+    def verify_result(
+        self, cluster: Cluster, params: VerifyParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        # The run has compared the content with a restored copy. A backup can be intact and still be partial.
+        if models.Backup.objects.filter(name=params.backup, verified__isnull=True).exists():
+            yield gettext("The backup %s is not marked as verified.") % params.backup
+        yield from partial_warnings(read_manifest(Store(), params.backup, Keys.load()).read_failures)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = (
+            gettext(
+                "Verified %(messages)s from %(queues)s and %(definitions)s. The restored copy "
+                "matches the backup."
+            )
+            if result["definitions"]
+            else gettext("Verified %(messages)s from %(queues)s. The restored copy matches the backup.")
+        )
+        text %= {
+            "messages": plurals.messages(result["messages"]),
+            "queues": plurals.queues(result["queues"]),
+            "definitions": plurals.definitions(result["definitions"]),
+        }
+        return text
+
+
+SCRATCH_VHOST: Final = "mqconsole-verify"
+
+
+def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None, dict[str, Any]]:
+    """Restore a backup into a temporary cluster and compare it. Raises ``BackupError`` for any difference."""
+    archive = BackupReader(Store(), name, Keys.load())
+    manifest = archive.manifest
+    # Every message is written once and read once.
+    total = 2 * manifest.messages
+
+    def step(done: int, note: str) -> Step:
+        return Step({}, done, total, is_uninterruptible=True, note=note)
+
+    for number, file in enumerate(manifest.files, 1):
+        archive.verify_file(file)
+        note = gettext("checking file %(number)s of %(count)s")
+        yield step(0, note % {"number": f"{number:,}", "count": f"{len(manifest.files):,}"})
+    definitions = archive.definitions()
+    with scratch_cluster(settings.MQ_HOME / "verify") as scratch:
+        for _ in throttle(PROGRESS_INTERVAL_S, scratch.wait_until_ready()):
+            yield step(0, gettext("starting a temporary cluster"))
+        content = scratch.cluster.content()
+        if with_definitions:
+            _verify_definitions(content, definitions, name)
+        # Use plain queues in a separate vhost, so that no message expires, is dropped or is dead-lettered.
+        targets = [
+            RestoreTarget(queue, (SCRATCH_VHOST, f"{number:06}"), None)
+            for number, queue in enumerate(manifest.queues, 1)
+        ]
+        rows = [{"vhost": SCRATCH_VHOST, "name": target.key[1]} for target in targets]
+        content.import_definitions({"vhosts": [{"name": SCRATCH_VHOST}], "queues": rows})
+        done = 0
+        for target in targets:
+            steps = _verify_queue(content, archive, target)
+            for count in throttle(PROGRESS_INTERVAL_S, accumulate(steps, initial=done)):
+                yield step(count, target.saved.name)
+            done += 2 * target.saved.messages
+    return {
+        "queues": len(manifest.queues),
+        "messages": manifest.messages,
+        "bytes": manifest.bytes,
+        "definitions": sum(len(rows) for rows in definitions.values()) if with_definitions else 0,
+        **partial_fields(manifest.read_failures),
+    }
+
+
+def _verify_definitions(content: Content, definitions: Definitions, name: str) -> None:
+    if rejected := content.import_definitions(definitions):
+        raise BackupError(
+            gettext("not all definitions of backup %(name)s could be created: %(errors)s")
+            % {"name": name, "errors": "; ".join(map(str, rejected))}
+        )
+    # Skip users, because the temporary cluster has its own guest user.
+    saved = [item for item in items_of(definitions) if item.section != "users"]
+    missing, different = compare(saved, content.definitions()[1])
+    if mismatches := format_items(missing or different):
+        raise BackupError(
+            gettext("the restored definitions of backup %(name)s do not match: %(differences)s")
+            % {"name": name, "differences": mismatches}
+        )
+
+
+def _verify_queue(
+    content: Content, archive: BackupReader, target: RestoreTarget
+) -> Generator[int, None, None]:
+    """Restore one queue and read it back, yielding the counts of messages written or read.
+
+    Raises ``BackupError`` for any difference.
+    """
+    queue = target.saved
+    with closing(restore_messages(content, archive, [target], secrets.token_hex(16))) as batches:
+        for batch in batches:
+            if batch.refused:
+                raise BackupError(
+                    gettext("%(count)s messages of %(queue)s were rejected")
+                    % {"count": batch.refused, "queue": queue.name}
+                )
+            yield batch.written
+    digests = []
+    for group in regroup_blocks(_read_back(content, target.key), [part.messages for part in queue.parts]):
+        digest = MessageDigest(group)
+        digests.append(digest)
+        yield digest.messages
+    if len(digests) != len(queue.parts) or not all(
+        digest.matches(part, archive.keys) for digest, part in zip(digests, queue.parts, strict=True)
+    ):
+        raise BackupError(
+            gettext("restored queue %(name)r in vhost %(vhost)r does not match the backup")
+            % {"name": queue.name, "vhost": queue.vhost}
+        )
+
+
+def _read_back(content: Content, target: SourceKey) -> Iterator[MessageBlock]:
+    opened = content.open("node1", [target])[0]
+    runs = list(opened.runs)
+    reader = BlockReader()
+    skip = 0
+    while runs:
+        chunk = content.read("node1", target, opened.group, runs, skip)
+        yield from reader.feed(chunk.data)
+        if chunk.done:
+            return
+        skip = chunk.skip
+        runs = [(max(first, chunk.at), end) for first, end in runs if end > chunk.at]

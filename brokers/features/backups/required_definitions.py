@@ -1,0 +1,80 @@
+"""Selects the definitions of a backup that particular queues need."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from brokers.adapters.definition_items import Definitions, Item, Row, items_of, policies_in
+from brokers.adapters.entries import PAUSE_FIELD
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.types import Queue, QueueKey
+from brokers.features.backups.manifest import SavedQueue
+from brokers.features.backups.renaming import Renaming
+
+
+def saved_arguments(saved: Definitions, queues: Iterable[SavedQueue]) -> dict[QueueKey, Mapping[str, Any]]:
+    """Return the arguments of ``queues``. Only the definitions name the type of a queue declared without one."""
+    declared = {(row["vhost"], row["name"]): row.get("arguments") or {} for row in saved.get("queues", ())}
+    return {
+        (queue.vhost, queue.name): {**declared.get((queue.vhost, queue.name), {}), **queue.arguments}
+        for queue in queues
+        if not queue.delayed
+    }
+
+
+def queue_from_definition(row: Row) -> Queue:
+    """Return an empty queue with the key, the type and the arguments of a definition."""
+    arguments = row.get("arguments") or {}
+    return Queue(row["vhost"], row["name"], type=arguments.get("x-queue-type", "quorum"), arguments=arguments)
+
+
+def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Renaming) -> list[Item]:
+    """Return the items without which the messages of ``queues`` cannot be restored, under their new names."""
+    vhosts = {row["name"]: row for row in saved.get("vhosts", ())}
+    items = [
+        Item("vhosts", vhosts.get(name, {"name": name})) for name in sorted({queue.vhost for queue in queues})
+    ]
+    delayed = {(queue.vhost, queue.name) for queue in queues if queue.delayed}
+    items += [item for item in items_of(saved, "exchanges") if (item["vhost"], item["name"]) in delayed]
+    items += [item for item in items_of(saved, "bindings") if (item["vhost"], item["source"]) in delayed]
+    items = [renaming.item(item) for item in items]
+    pauses = {
+        (row["vhost"], row["name"]): {PAUSE_FIELD: row[PAUSE_FIELD]}
+        for row in saved.get("queues", ())
+        if PAUSE_FIELD in row
+    }
+    for key, arguments in saved_arguments(saved, queues).items():
+        vhost, name, *_ = renaming.target(key)
+        row = {
+            "vhost": vhost,
+            "name": name,
+            "durable": True,
+            "arguments": renaming.arguments(key[0], arguments),
+        }
+        items.append(Item("queues", row | pauses.get(key, {})))
+    return items
+
+
+def dependencies(items: Sequence[Item], queues: set[Item]) -> list[Item]:
+    """Return the ``items`` that make ``queues`` work as they did.
+
+    These are the queues' bindings, the exchanges that they are bound to or dead-letter to, and the policies in
+    effect for them.
+    """
+    bindings = [item for item in items if not queues.isdisjoint(item.ends)]
+    exchanges = {(item["vhost"], item["source"]) for item in bindings}
+    all_policies = policies_in(items)
+    policies = set()
+    for queue in (queue_from_definition(item.row) for item in queues):
+        exchanges.add((queue.vhost, queue.arguments.get("x-dead-letter-exchange")))
+        for is_operator in (False, True):
+            if policy := PolicyMatcher().select(queue, all_policies, operator=is_operator):
+                policies.add((queue.vhost, policy.name, is_operator))
+                exchanges.add((queue.vhost, policy.definition.get("dead-letter-exchange")))
+    return bindings + [
+        item
+        for item in items
+        if ((defined := item.policy) and (defined.vhost, defined.name, defined.operator) in policies)
+        or (item.section == "exchanges" and (item["vhost"], item["name"]) in exchanges)
+    ]

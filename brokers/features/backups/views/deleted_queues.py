@@ -1,0 +1,73 @@
+"""The list of deleted queues, and the dialog that restores one of them."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+from django.http import HttpRequest, HttpResponse, QueryDict
+from django.shortcuts import render
+from django.utils.functional import cached_property
+from django.utils.translation import gettext_lazy
+
+from brokers.features.backups.operations.restore_queue import RestoreQueue
+from brokers.framework.live.watcher import get_state
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
+from brokers.framework.ui.operation_dialog import OperationView
+from brokers.models import DeletedQueue
+from brokers.utils.authorization import VIEW
+
+MAX_DELETIONS_LISTED: Final = 200
+
+
+class DeletedQueuesView(ClusterView):
+    """List the latest deletion of each queue that the archive can restore."""
+
+    permission_required = VIEW
+    required_capability = "archive"
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
+        search = request.GET.get("search", "").strip()
+        deletions = list(self.cluster.deleted_queues().filter(name__icontains=search)[:MAX_DELETIONS_LISTED])
+        latest: dict[tuple[str, str], DeletedQueue] = {}
+        for deletion in deletions:
+            latest.setdefault((deletion.vhost, deletion.name), deletion)
+        existing = get_state(self.cluster).queues
+        context = {
+            "cluster": self.cluster,
+            "active_section": "queues",
+            "search": search,
+            "rows": [(deletion, key in existing) for key, deletion in latest.items()],
+            "has_more": len(deletions) == MAX_DELETIONS_LISTED,
+            "is_archiving": self.cluster.archives.filter(enabled=True).exists(),
+        }
+        return render(request, "backups/deleted_queues.html", context)
+
+
+class RestoreQueueView(OperationView):
+    """Restore a queue to a point in time, by default to just before its deletion."""
+
+    required_capability = "archive"
+    kind = RestoreQueue()
+    title = gettext_lazy("Restore %s")
+    parent = ("queues-deleted",)
+    fields_template = "backups/_restore_queue_fields.html"
+    has_live_preview = True
+
+    @cached_property
+    def _deletion(self) -> DeletedQueue | None:
+        return self.cluster.deleted_queues().filter(**self.names).first()
+
+    @property
+    def _default_second(self) -> int | None:
+        return None if self._deletion is None else math.floor(self._deletion.last_archived)
+
+    def clean_at(self, form: QueryDict) -> float | None:
+        # The field holds whole seconds. Its initial value stands for the exact last archived time.
+        at = parse_timestamp(form.get("at", ""))
+        return None if at == self._default_second else at
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        default = "" if self._default_second is None else format_timestamp(self._default_second)
+        return {"deletion": self._deletion, "at": form.get("at", default)}

@@ -1,0 +1,205 @@
+"""Pages for client connections, channels and consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+from typing import Any, ClassVar, Final
+from urllib.parse import urlencode
+
+from django.http import QueryDict
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from brokers.adapters.errors import NotFound
+from brokers.adapters.interfaces.clients import Channel, Client, Connection, Consumer
+from brokers.adapters.listing import Listing, Query
+from brokers.features.connections.operations import CloseConnection
+from brokers.framework.live.page import Context, Part, PollingPage, Rows
+from brokers.framework.live.state import State
+from brokers.framework.live.table import Column, Table
+from brokers.framework.ui.labels import CONSUMER_STATUSES
+from brokers.framework.ui.listing import ListingPage, sortable_column
+from brokers.framework.ui.operation_dialog import OperationView
+from brokers.utils.authorization import VIEW
+
+_STATES: Final = {
+    "running": gettext_lazy("running"),
+    "blocked": gettext_lazy("blocked by an alarm"),
+    "flow": gettext_lazy("in flow control"),
+    "closing": gettext_lazy("closing"),
+}
+
+
+class ClientsPage(ListingPage):
+    """Base page for the connection, channel and consumer lists."""
+
+    template = "connections/page.html"
+    section = "connections"
+    filters: ClassVar[tuple[str, ...]] = ("vhost", "user", "node", "state")
+    kind: ClassVar[str]
+    key_fields: ClassVar[Sequence[str]]
+    """The fields that uniquely identify a row."""
+
+    def context(self, state: State) -> dict[str, Any]:
+        result = self.query_cluster(
+            ("clients", self.kind, self.query), lambda: self.fetch_listing(self.query)
+        )
+        return {
+            **result,
+            **self.listing_context(result["query_result"]),
+            "kind": self.kind,
+            "row_template": f"connections/_{self.kind}.html",
+            "states": self.filter_choices.get("state"),
+            "filter_values": self.params,
+            "list_name": f"{self.kind}s",
+            "shown": urlencode(self.view_params),
+            "nodes": sorted(state.nodes),
+            "vhosts": sorted(state.vhosts),
+            "client_address": state.client_address,
+        }
+
+    def parts(self, context: Context) -> Iterator[Part | Rows]:
+        if context["is_loaded"]:
+            yield Part("connections/_notes.html")
+            yield Part("components/_count.html")
+            yield Rows(
+                "connections/_rows.html",
+                f"connections/_{self.kind}.html",
+                "row",
+                context["rows"],
+                key=attrgetter(*self.key_fields),
+            )
+
+
+class ConnectionsPage(ClientsPage):
+    kind = "connection"
+    csv_columns = Connection
+    key_fields = ("id",)
+    filter_choices: ClassVar = {"state": _STATES}
+    table = Table[Connection](
+        (
+            sortable_column("name", gettext_lazy("Connection")),
+            sortable_column("peer", gettext_lazy("Peer address")),
+            sortable_column("protocol", gettext_lazy("Protocol")),
+            sortable_column("user", gettext_lazy("User")),
+            sortable_column("vhost", gettext_lazy("Virtual host"), shown=False),
+            sortable_column("product", gettext_lazy("Client"), shown=False),
+            sortable_column("state", gettext_lazy("State")),
+            sortable_column("publish_rate", gettext_lazy("Publish rate"), numeric=True),
+            sortable_column("deliver_rate", gettext_lazy("Deliver rate"), numeric=True),
+            sortable_column("receive_rate", gettext_lazy("From client"), numeric=True, shown=False),
+            sortable_column("send_rate", gettext_lazy("To client"), numeric=True, shown=False),
+            sortable_column("unacked", gettext_lazy("Unacked"), numeric=True),
+            sortable_column("channels", gettext_lazy("Channels"), numeric=True, minor=True),
+            sortable_column("consumers", gettext_lazy("Consumers"), numeric=True, minor=True),
+            sortable_column("node", gettext_lazy("Node")),
+            sortable_column("connected_at", gettext_lazy("Connected at"), numeric=True),
+        ),
+        sort="name",
+    )
+
+    def fetch_listing(self, query: Query) -> Listing[Connection]:
+        return self.cluster.adapter().clients().connections(query)
+
+
+class ChannelsPage(ClientsPage):
+    kind = "channel"
+    csv_columns = Channel
+    key_fields = ("connection", "number")
+    filters = ("vhost", "user", "node")
+    table = Table[Channel](
+        (
+            sortable_column("peer", gettext_lazy("Channel")),
+            sortable_column("user", gettext_lazy("User")),
+            Column("mode", gettext_lazy("Mode")),
+            sortable_column("prefetch", gettext_lazy("Prefetch"), numeric=True),
+            sortable_column("unacked", gettext_lazy("Unacked"), numeric=True),
+            sortable_column("unconfirmed", gettext_lazy("Unconfirmed"), numeric=True),
+            sortable_column("publish_rate", gettext_lazy("Publish rate"), numeric=True),
+            sortable_column("deliver_rate", gettext_lazy("Deliver rate"), numeric=True),
+            sortable_column("ack_rate", gettext_lazy("Ack rate"), numeric=True),
+            sortable_column("consumers", gettext_lazy("Consumers"), numeric=True),
+            sortable_column("node", gettext_lazy("Node")),
+        ),
+        sort="peer",
+    )
+
+    def fetch_listing(self, query: Query) -> Listing[Channel]:
+        return self.cluster.adapter().clients().channels(query)
+
+
+class AllConsumersPage(ClientsPage):
+    """All consumers, sorted by the age of their oldest unacknowledged message."""
+
+    kind = "consumer"
+    csv_columns = Consumer
+    key_fields = ("connection", "channel", "tag")
+    filters = ("vhost", "user", "node", "state", "queue")
+    filter_choices: ClassVar = {
+        "state": {name: label for name, (_tone, _symbol, label) in CONSUMER_STATUSES.items()}
+    }
+    table = Table[Consumer](
+        (
+            sortable_column("queue", gettext_lazy("Queue")),
+            sortable_column("name", gettext_lazy("Consumer")),
+            Column("state", gettext_lazy("State")),
+            sortable_column("oldest_age", gettext_lazy("Processing time"), numeric=True),
+            sortable_column("outstanding", gettext_lazy("Unacked"), numeric=True),
+            sortable_column("deliver_rate", gettext_lazy("Deliver rate"), numeric=True),
+            sortable_column("ack_rate", gettext_lazy("Ack rate"), numeric=True),
+            sortable_column("last_ack_age", gettext_lazy("Last ack"), numeric=True),
+            sortable_column("node", gettext_lazy("Node")),
+        ),
+        sort="-oldest_age",
+    )
+
+    def fetch_listing(self, query: Query) -> Listing[Consumer]:
+        return self.cluster.adapter().clients().consumers(query)
+
+
+class ConnectionPage(PollingPage):
+    """One connection with its channels and consumers."""
+
+    permission = VIEW
+    template = "connections/connection.html"
+    section = "connections"
+    partials = (
+        "connections/_connection_state.html",
+        "connections/_connection_metrics.html",
+        "connections/_connection_details.html",
+    )
+
+    def context(self, state: State) -> dict[str, Any]:
+        result = self.query_cluster(("client", self.names["connection"]), self._fetch_client)
+        client: Client | None = result["query_result"]
+        return {
+            **result,
+            "missing": result["is_loaded"] and client is None and not result["error_message"],
+            "connection": client.connection if client else None,
+            "channels": client.channels if client else (),
+            "consumers": client.consumers if client else (),
+            "slow_consumers": [row for row in client.consumers if row.state in ("slow", "stuck")]
+            if client
+            else [],
+        }
+
+    def _fetch_client(self) -> Client | None:
+        try:
+            return self.cluster.adapter().clients().client(self.names["connection"])
+        except NotFound:
+            return None
+
+
+class CloseConnectionView(OperationView):
+    """Close a connection and send the reason to its client."""
+
+    kind = CloseConnection()
+    title = gettext_lazy("Close connection")
+    parent = ("connections",)
+
+    def clean_reason(self, form: QueryDict) -> str:
+        return form.get("reason", "").strip()[:200]
+
+    def confirmation_text(self, form: QueryDict) -> str:
+        return _("close")

@@ -1,0 +1,821 @@
+"""Operations that remove dead letters from their queue: redrive and discard."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any, ClassVar, Final, TypeVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import ClusterError, NotFound
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.dead_letters import (
+    END_POSITION,
+    REDRIVE_ID_HEADER,
+    BatchResult,
+    DeadLetters,
+    Message,
+    MessageSelector,
+    RedriveTarget,
+    edited_properties,
+)
+from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
+from brokers.framework.operations.base import (
+    READS_QUEUES,
+    RETRYABLE_ERRORS,
+    WRITES_CLUSTER,
+    WRITES_QUEUES,
+    BackgroundOperation,
+    Job,
+    Plan,
+    PreconditionFailed,
+    QueueOperation,
+    Step,
+    refuse_if,
+)
+from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.destinations import (
+    DestinationParameters,
+    Destinations,
+    Load,
+    Sample,
+    destination_params,
+    loads_through,
+)
+from brokers.framework.operations.parameters import (
+    Internal,
+    JsonObject,
+    Name,
+    Names,
+    NonNegativeInt,
+    Positions,
+    QueueParameters,
+    RiskType,
+)
+from brokers.framework.operations.risks import is_accepted, risks_of_alterations
+from brokers.framework.operations.routing_access import has_routing_headers
+from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.utils import plurals
+from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy, join_texts, ngettext
+from brokers.utils.translatable import gettext as _
+
+MAX_BATCH_MESSAGES: Final = 2000
+"""Max number of messages that one request to the broker redrives or discards."""
+MIN_RAMP_UP_MESSAGES: Final = 10
+"""Minimum size of the first batch of a redrive with ``stop_after``. Each later batch doubles the total sent."""
+POLL_INTERVAL_S: Final = 0.5
+"""Pause after each ramp-up batch, which gives the messages time to be dead-lettered again."""
+MAX_FINAL_POLLS: Final = 4
+"""Max number of checks, after a small redrive has finished, for messages that were dead-lettered again."""
+MAX_WATCHED_QUEUES: Final = 20
+"""Max number of other dead-letter queues that are checked for redriven messages that failed again."""
+
+
+class TooManyDeadLetteredAgain(ClusterError):
+    """More redriven messages were dead-lettered again than ``stop_after`` allows."""
+
+
+ORIGIN_SAMPLE_SIZE: Final = 100
+"""Number of messages that are sampled to find their original queues."""
+MIN_INSPECTED: Final = 10_000
+"""Messages that a redrive preview inspects even after its timeout, so that warnings do not vary with load."""
+INSPECTION_PAGE_SIZE: Final = 500
+
+
+class SelectionParameters(QueueParameters):
+    """A selection of the messages in a queue. Without criteria, all messages are selected."""
+
+    positions: Positions | None = Field(default=None, description="Select the messages at these positions.")
+    groups: Names = Field(default=[], description="Select the dead letters in the groups with these IDs.")
+    search: str = Field(default="", description="Select only the messages that match this search query.")
+    oldest: NonNegativeInt | None = Field(
+        default=None, description="Select at most this many messages, oldest first."
+    )
+    until: NonNegativeInt | None = Field(
+        default=None, description="Select only the messages before this position."
+    )
+    run: Internal[str] = Field(default="", description="ID of the run, which makes retries idempotent.")
+    count: Internal[int] = Field(default=0, description="Number of selected messages.")
+    watch: Internal[int | None] = Field(
+        default=None, description="Position from which messages that are dead-lettered again are counted."
+    )
+    excluded: Internal[int] = Field(
+        default=0,
+        description="Number of matching messages that stay in the queue because of the oldest limit.",
+    )
+    search_gaps: Internal[dict[str, int]] = Field(
+        default={}, description="Number of messages that could not be searched, by cause."
+    )
+
+    @property
+    def is_search(self) -> bool:
+        return bool(self.search)
+
+    @property
+    def is_whole_queue(self) -> bool:
+        return not (self.positions or self.groups or self.search or self.oldest)
+
+
+class RedriveParameters(SelectionParameters, DestinationParameters):
+    accept_risks: list[RiskType] = Field(
+        default=[], description="Types of risk to accept in order to proceed."
+    )
+    stop_after: NonNegativeInt | None = Field(
+        default=10,
+        description="Max messages that may be dead-lettered again. Null: no limit.",
+    )
+    queue: Name | None = Field(
+        default=None, description="Destination queue. Default: the queue that dead-lettered each message."
+    )
+    exchange: Name | None = Field(default=None, description="Destination exchange, instead of a queue.")
+    routing_key: Name | None = Field(
+        default=None, description="Routing key for the exchange. Default: the original key of each message."
+    )
+    edit: Internal[JsonObject | None] = Field(
+        default=None, description="New payload, payload_encoding and properties of a single message."
+    )
+    origins: Internal[list[str]] = Field(default=[], description="Queues that dead-lettered the messages.")
+    is_confined: Internal[bool] = Field(
+        default=False, description="True if messages may return only to the queues in origins."
+    )
+
+    @property
+    def has_exchange(self) -> bool:
+        return bool(self.exchange)
+
+
+AnySelection = TypeVar("AnySelection", bound=SelectionParameters)
+
+
+class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParameters]):
+    """Republishes selected dead letters to their original queues, another queue or an exchange.
+
+    A plan that returns messages to their original queues sets ``origins`` and ``is_confined``.
+    """
+
+    name: ClassVar[str] = "redrive"
+    title = gettext_lazy("Redrive")
+    access = WRITES_QUEUES
+    parameter_model = RedriveParameters
+
+    def is_destructive(self, params: RedriveParameters) -> bool:
+        """Treat redriving a whole queue as irreversible, because consumers will receive every message."""
+        return params.is_whole_queue
+
+    def extra_access(self, row: models.Cluster, params: RedriveParameters) -> Iterator[Access]:
+        vhost = params.vhost
+        if params.exchange is not None:
+            yield Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
+        if params.queue is not None:
+            yield Access(reads=(SELECTED_QUEUES,), writes=(Resource((vhost, params.queue)),))
+        # Returning a message to the queue that dead-lettered it discloses it to no new reader.
+        yield Access(writes=tuple(Resource((vhost, name)) for name in params.origins))
+        if edit := params.edit:
+            yield READS_QUEUES
+            if has_routing_headers(edit.get("properties") or {}):
+                yield WRITES_CLUSTER
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
+    ) -> Plan[RedriveParameters]:
+        resolved, origin_queues = resolve_selection(params, cluster.dead_letters())
+        if params.queue is None and params.exchange is None:
+            # ``origin_queues`` comes from a sample, and any publisher can write x-death. The run is therefore
+            # confined to the queues that were authorized, unless the user may write to all of them.
+            resolved = resolved.replace(origins=origin_queues, is_confined=not row.allows(WRITES_CLUSTER))
+        if params.queue == params.name:
+            raise PreconditionFailed(_("The messages are already in that queue. Choose another destination."))
+        queue = cluster.queue(params.vhost, params.name)
+        sample, origins = _inspect(cluster, resolved, origin_queues)
+        # A queue is an origin of the whole selection only if no other queue dead-lettered any of it.
+        returns_to = origins if params.queue is None or len(origins) == 1 else ()
+        resolved = resolved.replace(
+            **destination_params(_loads(cluster, resolved, sample, origins), sample, returns_to)
+        )
+        lines = [
+            _("%(messages)s in %(queue)s will be %(action)s.")
+            % {
+                "messages": describe_selection(resolved),
+                "queue": params.name,
+                "action": _describe_destination(resolved, origin_queues),
+            },
+            _(
+                "Each message is removed from this queue only after its destination confirms it. "
+                "Messages that cannot be sent stay in the queue."
+            ),
+            _("Messages that arrive from now on are not affected."),
+        ]
+        if params.edit:
+            lines.append(
+                _(
+                    "The message will be sent with the edited body and headers. The original is "
+                    "stored with the operation."
+                )
+            )
+        if (limit := params.stop_after) is not None and resolved.count > limit:
+            lines.append(
+                _(
+                    "The redrive starts with a small batch and stops if more than %s messages are "
+                    "dead-lettered again, to this or another dead-letter queue."
+                )
+                % f"{limit:,}"
+            )
+        warnings = list(search_warnings(resolved))
+        if queue.consumers:
+            warnings.append(
+                ngettext(
+                    "The queue has %s consumer. Its unacked messages will be skipped.",
+                    "The queue has %s consumers. Their unacked messages will be skipped.",
+                    queue.consumers,
+                )
+                % f"{queue.consumers:,}"
+            )
+        if params.stop_after is None:
+            warnings.append(
+                _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
+            )
+        warnings += sample.warnings(cluster)
+        risks = risks_of_alterations(sample.summary.alterations)
+        return Plan(tuple(lines), tuple(warnings), {"until": resolved.until}, resolved, risks=risks)
+
+    def transfers(
+        self, row: models.Cluster, cluster: Cluster, params: RedriveParameters
+    ) -> Iterable[Transfer]:
+        return Destinations(cluster, params.vhost, params).transfers()
+
+    def tallies(
+        self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]
+    ) -> Iterable[Tally]:
+        expected = params.count - sum(result["kept"].values())
+        yield Tally(self.target(params), expected, result["done"])
+        undelivered = max(0, params.count - result["done"])
+        yield from Destinations(cluster, params.vhost, params).tallies(result, undelivered)
+
+    def other_problems(
+        self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        yield from _kept_problems(params, result)
+        if leftovers := _count_leftovers(cluster, params, result):
+            # The console cannot tell a lost acknowledgement from a message that the run never reached.
+            yield _(
+                "%(queue)s still holds %(messages)s of the selection. Some may have been delivered already and "
+                "others not. Redrive them again and expect duplicates."
+            ) % {"queue": self.target(params), "messages": plurals.messages(leftovers)}
+
+    def steps(self, cluster: Cluster, job: Job[RedriveParameters]) -> Generator[Step, None, dict[str, Any]]:
+        params = job.params
+        queue, dead_letters = (params.vhost, params.name), cluster.dead_letters()
+        allowed = frozenset(params.origins) if params.is_confined else None
+        redrive_target = RedriveTarget(
+            params.exchange,
+            params.routing_key,
+            params.queue,
+            allowed,
+            allows_alteration=is_accepted("alteration", params),
+        )
+        counts = RedriveCounts(
+            job.cursor, message_selection(params).until if params.watch is None else params.watch
+        )
+        counts.resume(job)
+        destinations = Destinations(cluster, params.vhost, params)
+        destinations.start(job)
+        limit = params.stop_after
+        if job.was_interrupted:
+            # Only the max size of the interrupted batch is known, regardless of the rate limit.
+            counts.in_doubt = _next_batch(counts.done, limit)[0]
+        other_queues = OtherDeadLetterQueues(dead_letters, queue[0], params.run, job.cursor)
+        while (at := counts.at) is not None and (left := counts.remaining(params)):
+            with _reporting_duplicates(counts.in_doubt):
+                destinations.recheck(lambda: counts.handled)
+                max_messages, is_ramping_up = _next_batch(counts.done, limit)
+                batch = dead_letters.redrive(
+                    queue,
+                    params.run,
+                    message_selection(params),
+                    at,
+                    job.batch_size(min(max_messages, left)),
+                    redrive_target,
+                    watch=counts.watched,
+                    is_possible_duplicate=counts.in_doubt > 0,
+                    edit=params.edit,
+                )
+            batch_handled = batch.count + sum(batch.skipped.values())
+            if dead_letters.preserves_order:
+                # A batch that is not a possible duplicate is the interrupted one, confirmed by the same leader.
+                counts.in_doubt = (
+                    max(0, counts.in_doubt - batch_handled) if batch.is_possible_duplicate else 0
+                )
+            counts.add(batch)
+            counts.originals += batch.originals
+            counts.dead_lettered_again += batch.dead_lettered_again
+            counts.watched = max(counts.watched, batch.watched_position)
+            other_queues.add(batch.reachable_queues)
+            cursor = {**counts.as_json(), **other_queues.as_json(), **destinations.as_json()}
+            yield Step(
+                cursor, counts.handled, params.count, batch.count, _("%s redriven") % f"{counts.done:,}"
+            )
+            if counts.at is None:
+                break
+            if is_ramping_up and batch.count:
+                time.sleep(POLL_INTERVAL_S)
+            other_queues.poll()
+            returned = counts.dead_lettered_again + other_queues.count
+            if limit is not None and returned > limit:
+                raise TooManyDeadLetteredAgain(
+                    _(
+                        "Stopped: %(count)s of %(done)s messages were dead-lettered again, which exceeds "
+                        "the limit of %(limit)s. The remaining messages stay in the queue."
+                    )
+                    % {"count": f"{returned:,}", "done": f"{counts.done:,}", "limit": f"{limit:,}"}
+                )
+        if counts.done:
+            # It is too late to stop the run, but the summary should still be accurate.
+            returned = 0
+            for _attempt in range(MAX_FINAL_POLLS if counts.done <= MIN_RAMP_UP_MESSAGES else 1):
+                time.sleep(POLL_INTERVAL_S)
+                other_queues.poll()
+                returned = other_queues.count_returned(queue[1], counts.watched)
+                if counts.dead_lettered_again + returned + other_queues.count >= counts.done:
+                    break
+            counts.dead_lettered_again += returned
+        result = self.partial_result({**counts.as_json(), **other_queues.as_json(), "all": params.count})
+        result |= destinations.as_json()
+        return result | {
+            "death_cause": _find_death_cause(
+                dead_letters, queue[0], dead_lettered_again_in(params.name, result), params.run
+            )
+        }
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the result of the redrive so far. Its keys are stored with the operation.
+
+        ``done`` counts redriven messages, and ``kept`` the messages left in the queue, by reason.
+        ``dead_lettered_again`` counts those that came back to this queue, and ``dead_lettered_elsewhere`` those
+        that reached other dead-letter queues, by name.
+        """
+        counts = {
+            name: cursor[name]
+            for name in ("done", "kept", "dead_lettered_again", "originals")
+            if name in cursor
+        }
+        elsewhere = {
+            name: count for name, (_, count) in cursor.get("dead_lettered_elsewhere", {}).items() if count
+        }
+        not_watched = cursor.get("not_watched", 0)
+        return {
+            **counts,
+            "dead_lettered_elsewhere": elsewhere,
+            "not_watched": not_watched,
+            **_unverified_result_fields(cursor),
+        }
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        done = result.get("done", 0)
+        text = format_plural("Redrove %(count)s message", "Redrove %(count)s messages", done)
+        elsewhere = result.get("dead_lettered_elsewhere") or {}
+        if returned := result.get("dead_lettered_again", 0) + sum(elsewhere.values()):
+            text += format_plural(
+                ", but %(count)s was dead-lettered again",
+                ", but %(count)s were dead-lettered again",
+                returned,
+            )
+            if died := result.get("death_cause"):
+                text += _(" (%(reason)s in %(queue)s)") % died
+            if elsewhere:
+                queue_template = _("%(count)s to %(name)s")
+                queue_counts = (
+                    queue_template % {"count": f"{count:,}", "name": name}
+                    for name, count in elsewhere.items()
+                )
+                text += ": " + join_texts(", ", queue_counts)
+        if unwatched := result.get("not_watched", 0):
+            text += (
+                ngettext(
+                    "; %s other dead-letter queue that they may reach was not checked",
+                    "; %s other dead-letter queues that they may reach were not checked",
+                    unwatched,
+                )
+                % f"{unwatched:,}"
+            )
+        return text + _(".") + describe_unseen(result) + describe_kept(result)
+
+
+@contextmanager
+def _reporting_duplicates(in_doubt: int) -> Iterator[None]:
+    """Add a warning to any ``ClusterError`` that ``in_doubt`` messages may have been delivered but not removed.
+
+    Verification would report this otherwise, but a failed redrive is not verified.
+    """
+    try:
+        yield
+    except ClusterError as error:
+        if not in_doubt:
+            raise
+        text = _(
+            "the run was interrupted, so up to %s messages may have been delivered although they are still in the "
+            "queue"
+        )
+        raise type(error)(join_texts("; ", (str(error), text % f"{in_doubt:,}"))) from error
+
+
+def dead_lettered_again_in(name: str, result: Mapping[str, Any]) -> list[str]:
+    """Return the queues to which redriven messages were dead-lettered again."""
+    same_queue = [name] if result.get("dead_lettered_again") else []
+    return same_queue + list(result.get("dead_lettered_elsewhere") or ())
+
+
+def search_query_for_run(run: str) -> str:
+    """Return the search query that matches the messages of a redrive in any queue."""
+    return f"{REDRIVE_ID_HEADER}={run}"
+
+
+def _find_death_cause(
+    dead_letters: DeadLetters, vhost: str, names: Iterable[str], run: str
+) -> dict[str, str] | None:
+    """Return the reason and queue of one message that was dead-lettered again, if one can be read."""
+    for name in names:
+        with suppress(ClusterError):
+            messages = dead_letters.page(
+                (vhost, name), MessageSelector(END_POSITION, search=search_query_for_run(run)), 0, 1, 0
+            ).messages
+            if messages:
+                return {part: messages[0]["cause"][part] for part in ("reason", "queue")}
+    return None
+
+
+class OtherDeadLetterQueues:
+    """Counts the redriven messages that arrive in other dead-letter queues."""
+
+    def __init__(self, dead_letters: DeadLetters, vhost: str, run: str, cursor: Mapping[str, Any]) -> None:
+        self._dead_letters = dead_letters
+        self._vhost = vhost
+        self._run = run
+        # Allow for node clocks that are behind the local clock.
+        self._since: float = cursor.get("since", time.time() - 60.0)
+        self._queues: dict[str, tuple[int, int]] = {
+            name: (watched, count)
+            for name, (watched, count) in cursor.get("dead_lettered_elsewhere", {}).items()
+        }
+        self._not_watched: set[str] = set()
+
+    @property
+    def count(self) -> int:
+        """The number of redriven messages that have arrived in the other dead-letter queues."""
+        return sum(count for _, count in self._queues.values())
+
+    def add(self, names: Iterable[str]) -> None:
+        """Add dead-letter queues to check for redriven messages, up to ``MAX_WATCHED_QUEUES``."""
+        for name in names:
+            if name not in self._queues:
+                if len(self._queues) < MAX_WATCHED_QUEUES:
+                    self._queues[name] = (-1, 0)
+                else:
+                    self._not_watched.add(name)
+
+    def poll(self) -> None:
+        """Count the redriven messages that arrived in each dead-letter queue since the last poll."""
+        for name, (watched, count) in self._queues.items():
+            try:
+                new_count, position = self._dead_letters.count_returned(
+                    (self._vhost, name), self._run, watched, self._since
+                )
+            except (NotFound, *RETRYABLE_ERRORS):
+                # The queue was deleted or has no leader. The next poll resumes from the same position.
+                continue
+            self._queues[name] = (position, count + new_count)
+
+    def count_returned(self, name: str, watched: int) -> int:
+        """Count the redriven messages in a queue from position ``watched``, or 0 if it is unavailable."""
+        try:
+            return self._dead_letters.count_returned((self._vhost, name), self._run, watched, self._since)[0]
+        except (NotFound, *RETRYABLE_ERRORS):
+            return 0
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the state to save with the redrive's progress, which has a (position, count) for each queue."""
+        return {
+            "since": self._since,
+            "dead_lettered_elsewhere": self._queues,
+            "not_watched": len(self._not_watched),
+        }
+
+
+class RedriveCounts:
+    """The progress of a redrive or discard, which is saved after each batch so that it can be resumed."""
+
+    def __init__(self, cursor: Mapping[str, Any], watched: int) -> None:
+        self.at: int | None = cursor.get("at", 0)
+        self.done: int = cursor.get("done", 0)
+        self.kept = Counter(cursor.get("kept", {}))
+        self.dead_lettered_again: int = cursor.get("dead_lettered_again", 0)
+        self.watched: int = cursor.get("watched", watched)
+        self.originals: list[Mapping[str, Any]] = list(cursor.get("originals", ()))
+        self.was_interrupted: bool = cursor.get("lost", False)
+        """True if a worker stopped mid-batch. If the broker node also failed, that batch is not counted."""
+        self.in_doubt: int = cursor.get("in_doubt", 0)
+        """Number of the next messages that an interrupted worker may already have republished.
+
+        In an unordered queue, any remaining message may be one of them.
+        """
+        self.may_have_lost_acks: bool = cursor.get("may_have_lost_acks", False)
+        """True if the run was interrupted after removing messages, which the broker may then have requeued."""
+        self._is_first_batch = True
+
+    def resume(self, job: Job) -> None:
+        """Record whether the previous worker that ran ``job`` was interrupted mid-batch."""
+        self.was_interrupted |= job.was_interrupted
+        self.may_have_lost_acks |= job.was_interrupted and self.done > 0
+
+    def add(self, batch: BatchResult) -> None:
+        if batch.has_restarted:
+            self.kept.clear()
+            self.may_have_lost_acks |= not self._is_first_batch
+        self._is_first_batch = False
+        self.at = batch.next_position
+        self.done += batch.count
+        self.kept.update(batch.skipped)
+
+    @property
+    def handled(self) -> int:
+        """The number of messages processed, whatever their outcome."""
+        return self.done + sum(self.kept.values())
+
+    def remaining(self, params: SelectionParameters) -> int:
+        """Return how many more messages the ``oldest`` limit allows, or a full batch if there is no limit."""
+        oldest = params.oldest
+        return MAX_BATCH_MESSAGES if oldest is None else max(0, oldest - self.handled)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the progress to save: the next position (``at``) and the counts of ``Redrive.partial_result``."""
+        return {
+            "at": self.at,
+            "done": self.done,
+            "kept": dict(self.kept),
+            "dead_lettered_again": self.dead_lettered_again,
+            "watched": self.watched,
+            "originals": self.originals,
+            "lost": self.was_interrupted,
+            "in_doubt": self.in_doubt,
+            "may_have_lost_acks": self.may_have_lost_acks,
+        }
+
+
+def resolve_selection(params: AnySelection, dead_letters: DeadLetters) -> tuple[AnySelection, list[str]]:
+    """Resolve the selection to a message count and an end position.
+
+    Return the resolved parameters and a sample of the queues that dead-lettered the messages. Raises
+    ``PreconditionFailed`` if the selection cannot be processed.
+    """
+    queue = params.vhost, params.name
+    resolved = params.replace(run=params.run or secrets.token_hex(8))
+    groups = params.groups
+    if params.positions is not None or params.search:
+        selection = message_selection(params.replace(until=params.until or END_POSITION))
+        page = dead_letters.page(queue, selection, 0, ORIGIN_SAMPLE_SIZE, 0)
+        end = page.end
+        until = min(selection.until, end)
+        count, gaps = len(page.messages), page.search_gaps
+        if page.next_position is not None:
+            count, _bytes, gaps = dead_letters.count(queue, replace(selection, until=until))
+        resolved = resolved.replace(until=until, search_gaps=gaps)
+        unavailable_reason = empty_reason = ""
+        origin_queues = {message["cause"]["queue"] for message in page.messages}
+    else:
+        grouping = dead_letters.groups(queue)
+        unavailable_reason, empty_reason = (
+            grouping.unreadable_reason,
+            "" if grouping.messages else _("The queue is empty."),
+        )
+        end = grouping.end
+        until = min(params.until or end, end)
+        resolved = resolved.replace(until=until)
+        # The groups' totals are unusable if they are incomplete, or include messages newer than the preview.
+        if ((groups and grouping.counted < grouping.messages) or until < end) and not unavailable_reason:
+            count = dead_letters.count(queue, message_selection(resolved))[0]
+        else:
+            count = (
+                sum(group.count for group in grouping.groups if group.id in groups)
+                if groups
+                else grouping.messages
+            )
+        origin_queues = {group.queue for group in grouping.groups if not groups or group.id in groups}
+    resolved = resolved.replace(count=count, watch=end)
+    if (oldest := params.oldest) is not None and oldest < resolved.count:
+        # Limit by position, because a run that resumes after a lost response cannot count its progress.
+        until = dead_letters.end_of_oldest(queue, message_selection(resolved), oldest)
+        # Where positions have no order, the selection still matches the newer messages, which must stay.
+        excluded = resolved.count - oldest if until == resolved.until else 0
+        resolved = resolved.replace(count=oldest, until=until, excluded=excluded)
+    if isinstance(params, RedriveParameters) and params.edit and len(params.positions or ()) != 1:
+        unavailable_reason = unavailable_reason or _("Only a single message can be edited.")
+    no_match = join_texts(
+        " ", (_("None of the selected messages are in the queue anymore."), *search_warnings(resolved))
+    )
+    # The count of a queue that cannot be browsed comes from statistics, and does not prove that it is empty.
+    refuse_if(unavailable_reason or empty_reason or ("" if resolved.count else no_match))
+    return resolved, sorted(origin_queues - {""})
+
+
+def search_warnings(resolved: SelectionParameters) -> tuple[str, ...]:
+    """Return warnings about messages that were not selected because their content could not be searched."""
+    return describe_search_gaps(resolved.search_gaps)
+
+
+def message_selection(params: SelectionParameters) -> MessageSelector:
+    positions = params.positions
+    return MessageSelector(
+        params.until or 0,
+        None if positions is None else tuple(positions),
+        tuple(params.groups),
+        params.search,
+    )
+
+
+def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
+    """Return the max size of the next batch, and whether to wait for new dead letters after it."""
+    if limit is None:
+        return MAX_BATCH_MESSAGES, False
+    first = max(MIN_RAMP_UP_MESSAGES, limit + 1)
+    max_messages = max(first, done)
+    return (max_messages, True) if max_messages < MAX_BATCH_MESSAGES else (MAX_BATCH_MESSAGES, False)
+
+
+def _unverified_result_fields(cursor: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the number of selected messages that were never found, and whether acks may be lost."""
+    handled = cursor.get("done", 0) + sum(cursor.get("kept", {}).values())
+    return {
+        "not_found": max(0, cursor.get("all", 0) - handled),
+        "may_have_lost_acks": cursor.get("may_have_lost_acks", False),
+    }
+
+
+def describe_unseen(result: Mapping[str, Any]) -> str:
+    """Return a sentence, with a leading space, about selected messages that were not found, or ``""``."""
+    if not result.get("not_found"):
+        return ""
+    text = _(
+        "Not found in the queue: %s. They were consumed, expired, or handled by an interrupted attempt that could "
+        "not record it."
+    )
+    return " " + text % plurals.messages(result["not_found"])
+
+
+def _kept_problems(params: SelectionParameters, result: Mapping[str, Any]) -> Iterator[str]:
+    if kept := sum(result["kept"].values()):
+        yield _("%(queue)s: %(kept)s of %(count)s selected messages could not be processed.") % {
+            "queue": queue_name(params.vhost, params.name),
+            "kept": f"{kept:,}",
+            "count": f"{params.count:,}",
+        }
+
+
+def _count_leftovers(cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]) -> int:
+    """Count the selected messages that are still in the queue although they were not reported as skipped."""
+    removed = None if result["may_have_lost_acks"] else result["done"]
+    queue = (params.vhost, params.name)
+    try:
+        remaining = cluster.dead_letters().remaining(queue, params.run, message_selection(params), removed)
+    except NotFound:  # the queue was deleted after the run
+        return 0
+    return int(max(0, remaining - sum(result["kept"].values()) - params.excluded))
+
+
+def _inspect(
+    cluster: Cluster, params: RedriveParameters, origin_queues: Iterable[str]
+) -> tuple[Sample, set[str]]:
+    """Summarize the selected messages by original queue or routing key. Also return their original queues."""
+    summary, origins, publisher = MessageSummary(), set(origin_queues), cluster.client_publisher()
+    group_by, edit = "queue" if params.exchange is None else "routing_key", params.edit
+    for message in _first_messages(cluster.dead_letters(), params):
+        origins.add(message["cause"]["queue"])
+        size = message["payload_bytes"]
+        if edit and edit.get("payload") is not None:
+            size = len(edit["payload"].encode(errors="replace"))
+        properties = edited_properties({**message["properties"], "headers": message["headers"]}, edit)
+        summary.add(message["cause"][group_by], size, properties, publisher)
+    return Sample(params.count, summary), origins
+
+
+def _first_messages(dead_letters: DeadLetters, params: SelectionParameters) -> Iterator[Message]:
+    """Yield the selected messages without their bodies, until ``INSPECTION_TIMEOUT_S`` has passed."""
+    queue, selection, count = (params.vhost, params.name), message_selection(params), params.count
+    deadline = time.monotonic() + INSPECTION_TIMEOUT_S
+    at: int | None = 0
+    while at is not None and count > 0:
+        page = dead_letters.page(queue, selection, at, min(count, INSPECTION_PAGE_SIZE), 0)
+        yield from page.messages
+        at, count = page.next_position, count - len(page.messages)
+        if params.count - count >= MIN_INSPECTED and time.monotonic() > deadline:
+            return
+
+
+def _loads(cluster: Cluster, params: RedriveParameters, sample: Sample, origins: set[str]) -> dict[str, Load]:
+    if params.queue is not None:
+        return sample.with_key(params.queue).loads_by_key()
+    if params.exchange is not None:
+        key = params.routing_key
+        return loads_through(
+            cluster, params.vhost, params.exchange, sample if key is None else sample.with_key(key)
+        )
+    loads = sample.loads_by_key(origins)
+    return {name: load for name, load in loads.items() if not params.is_confined or name in params.origins}
+
+
+def describe_kept(result: Mapping[str, Any]) -> str:
+    """Return a sentence, with a leading space, about the messages left in the queue, or ``""``."""
+    kept = result.get("kept") or {}
+    left = join_texts(", ", (f"{count:,} " + reason for reason, count in kept.items()))
+    return " " + _("Left in the queue: %s.") % left if kept else ""
+
+
+def describe_selection(resolved: SelectionParameters) -> str:
+    return plurals.messages(resolved.count)
+
+
+def _describe_destination(params: RedriveParameters, origin_queues: list[str]) -> str:
+    exchange, key = params.exchange, params.routing_key
+    if params.queue is not None:
+        return _("moved to queue %r") % params.queue
+    if exchange is None:
+        origin_list = (
+            f" ({', '.join(origin_queues[:5])}{' ...' if len(origin_queues) > 5 else ''})"
+            if origin_queues
+            else ""
+        )
+        return (
+            ngettext("returned to its original queue%s", "returned to their original queues%s", params.count)
+            % origin_list
+        )
+    key_text = _("the original routing key") if key is None else _("routing key %r") % key
+    exchange_text = _("default exchange") if exchange == "" else _("exchange %r") % exchange
+    return _("published to %(exchange)s with %(key)s") % {"exchange": exchange_text, "key": key_text}
+
+
+class Discard(QueueOperation[SelectionParameters], BackgroundOperation[SelectionParameters]):
+    """Permanently removes the selected messages from a queue."""
+
+    name: ClassVar[str] = "discard"
+    title = gettext_lazy("Discard")
+    access = WRITES_QUEUES
+    parameter_model = SelectionParameters
+    irreversible = True
+    can_be_partial = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SelectionParameters
+    ) -> Plan[SelectionParameters]:
+        resolved, _origin_queues = resolve_selection(params, cluster.dead_letters())
+        return Plan(
+            (
+                _("%(messages)s in %(queue)s will be discarded.")
+                % {"messages": describe_selection(resolved), "queue": params.name},
+                _("Messages that arrive from now on are not affected."),
+            ),
+            (
+                _("Discarded messages are never delivered. Export them first if you may need them."),
+                *search_warnings(resolved),
+            ),
+            {"until": resolved.until},
+            resolved,
+        )
+
+    def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:
+        params = job.params
+        queue, dead_letters = (params.vhost, params.name), cluster.dead_letters()
+        counts = RedriveCounts(job.cursor, message_selection(params).until)
+        counts.resume(job)
+        while counts.at is not None and (left := counts.remaining(params)):
+            size = job.batch_size(min(MAX_BATCH_MESSAGES, left))
+            batch = dead_letters.discard(queue, params.run, message_selection(params), counts.at, size)
+            counts.add(batch)
+            note = _("%s discarded") % f"{counts.done:,}"
+            yield Step(counts.as_json(), counts.handled, params.count, batch.count, note)
+        return self.partial_result({**counts.as_json(), "all": params.count})
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            "done": cursor.get("done", 0),
+            "kept": cursor.get("kept", {}),
+            **_unverified_result_fields(cursor),
+        }
+
+    def verify_result(
+        self, cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        yield from _kept_problems(params, result)
+        if leftovers := _count_leftovers(cluster, params, result):
+            yield _("%(queue)s still holds %(messages)s of the selection.") % {
+                "queue": self.target(params),
+                "messages": plurals.messages(leftovers),
+            }
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return plurals.discarded(result.get("done", 0)) + describe_unseen(result) + describe_kept(result)

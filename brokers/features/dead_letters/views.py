@@ -1,0 +1,457 @@
+"""Dead letter pages: the dead-letter queues, one queue's messages by cause, and operations on them."""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from django.http import Http404, HttpRequest, HttpResponse, QueryDict
+from django.http.response import HttpResponseBase
+from django.shortcuts import render
+from django.urls import reverse
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from brokers.adapters.errors import ClusterError, NotFound
+from brokers.adapters.interfaces.dead_letters import (
+    END_POSITION,
+    DeadLetterQueue,
+    DeadLetterSummary,
+    Message,
+    MessageSelector,
+)
+from brokers.adapters.types import Queue, QueueKey
+from brokers.features.dead_letters.operations import Discard, Redrive
+from brokers.features.messages.operations.export import Export
+from brokers.framework.live.page import PollingPage
+from brokers.framework.live.state import Delta, State
+from brokers.framework.live.watcher import get_state
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.ui.base import ClusterView, QueueView
+from brokers.framework.ui.downloads import body_download
+from brokers.framework.ui.form_values import (
+    definition_text,
+    parse_search,
+    parse_selection,
+    parse_whole_number,
+)
+from brokers.framework.ui.message_display import (
+    MAX_LISTED_BODY_BYTES,
+    MAX_SHOWN_BODY_BYTES,
+    MESSAGES_PER_PAGE,
+    body_of,
+    message_details,
+    with_previews,
+)
+from brokers.framework.ui.queue_dialogs import QueueOperationView
+from brokers.utils.authorization import VIEW
+from brokers.utils.editable_body import (
+    MAX_TEXT_BYTES,
+    EditableBody,
+    check_compression,
+    decode_base64,
+    encode_text,
+    encoding_of,
+    normalize_newlines,
+)
+from brokers.utils.json_text import InexactNumber, exact_float
+from brokers.utils.naming import queue_name
+
+logger = logging.getLogger(__name__)
+
+REFRESH_INTERVAL_S: Final = 2.0
+"""How often a live page requests new counts from a node."""
+
+
+class DeadLettersPage(PollingPage):
+    permission = VIEW
+    template = "dead_letters/page.html"
+    supports_queue_scope = True
+    section = "dead-letters"
+    poll_interval_s = REFRESH_INTERVAL_S
+    csv_columns = Queue
+    partials = ("dead_letters/_rows.html",)
+    changes_with = ()  # depths and ages come from the change stream
+
+    def records(self, state: State) -> Iterator[Queue]:
+        for row in self.context(state)["rows"]:
+            if queue := state.queues.get((row["vhost"], row["name"])):
+                yield queue
+
+    def context(self, state: State) -> dict[str, Any]:
+        result = self.query_cluster("dead-letters", lambda: self.cluster.adapter().dead_letters().queues())
+        scope = self.cluster.scope
+        rows = [
+            self._row(
+                row,
+                state.queues.get(row.key),
+                [name for name in row.sources if scope.includes(row.vhost, name)],
+            )
+            for row in result["query_result"] or ()
+            if scope.includes(*row.key)
+        ]
+        rows.sort(key=lambda row: (-(row["messages"] or 0), row["name"]))
+        return {**result, "rows": rows, "message_count": sum(row["messages"] or 0 for row in rows)}
+
+    @staticmethod
+    def _row(row: DeadLetterQueue, queue: Queue | None, sources: list[str]) -> dict[str, Any]:
+        return {
+            "vhost": row.vhost,
+            "name": row.name,
+            "sources": sources,
+            "unlisted_source_count": row.source_count - len(row.sources),
+            "holds_dead": row.holds_dead,
+            "messages": queue.messages if queue else 0,
+            "consumers": queue.consumers if queue else 0,
+            "oldest_age": queue.oldest_age if queue else None,
+        }
+
+
+class DeadLetterQueuePage(PollingPage):
+    """One dead-letter queue: its messages by cause and by arrival time."""
+
+    permission = VIEW
+    template = "dead_letters/queue.html"
+    supports_queue_scope = True
+    section = "dead-letters"
+    partials = ("dead_letters/_metrics.html", "dead_letters/_histogram.html", "dead_letters/_groups.html")
+    poll_interval_s = REFRESH_INTERVAL_S
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.names["vhost"], self.names["name"]
+
+    def disclosed_queue(self) -> QueueKey | None:
+        # The table of causes shows exception headers, task names and JSON keys.
+        return self.key if self.cluster.read_scope.includes(*self.key) else None
+
+    def is_affected_by(self, delta: Delta) -> bool:
+        return delta.affects_all or delta.tick or self.key in delta.queues
+
+    def context(self, state: State) -> dict[str, Any]:
+        queue = state.queues.get(self.key)
+        result = self.query_cluster(
+            ("dead-letters-of", self.key), lambda: self.cluster.adapter().dead_letters().groups(self.key)
+        )
+        groups: DeadLetterSummary | None = result["query_result"]
+        return {
+            **result,
+            "vhost": self.key[0],
+            "name": self.key[1],
+            "title": queue_name(*self.key),
+            "queue": queue,
+            "missing": queue is None and state.connection_error is None,
+            "max_count": max((bucket.count for bucket in groups.over_time), default=0) if groups else 0,
+            "suggested_policy": definition_text(groups.remedy_policy) if groups else "",
+        }
+
+
+MAX_LINKED_QUEUES = 3
+"""A queue's dead letters are rarely routed to more queues than this."""
+
+
+class DeadLetterLinkView(ClusterView):
+    """Dead letter links for a queue page's header. Loaded separately, because the lookup queries all nodes."""
+
+    permission_required = VIEW
+    supports_queue_scope = True
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
+        key = self.names["vhost"], self.names["name"]
+        context: dict[str, Any] = {"cluster": self.cluster, "vhost": key[0], "name": key[1]}
+        try:
+            queues = self.cluster.adapter().dead_letters().queues()
+            context |= dead_letter_links(
+                key, [row for row in queues if self.cluster.scope.includes(*row.key)]
+            )
+        except ClusterError as error:
+            # The page already reports an unreachable cluster, and it works without the links.
+            logger.info("Cannot determine the dead-letter targets of %s: %s", key[1], error)
+        return render(request, "dead_letters/_queue_summary.html", context)
+
+
+def dead_letter_links(key: QueueKey, queues: Iterable[DeadLetterQueue]) -> dict[str, Any]:
+    """Return whether the queue receives dead letters, and the queues (``targets``) that it dead-letters to."""
+    vhost, name = key
+    in_vhost = [row for row in queues if row.vhost == vhost]
+    targets = [row for row in in_vhost if name in row.sources and row.name != name]
+    return {
+        "is_dead_letter_queue": any(row.name == name for row in in_vhost),
+        "targets": targets[:MAX_LINKED_QUEUES],
+    }
+
+
+PREVIEW_MESSAGE_COUNT: Final = 10
+"""The number of oldest messages shown below the table of causes."""
+
+
+class DeadLetterMessagesView(QueueView):
+    """A page of dead letters, optionally filtered to the group of messages with one cause."""
+
+    template = "dead_letters/messages.html"
+    section = "dead-letters"
+
+    @property
+    def base_context(self) -> dict[str, Any]:
+        return {**super().base_context, "group": self.request.GET.get("group", "")[:64]}
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
+        group, first = self.base_context["group"], request.GET.get("from", "0")
+        if not (first.isascii() and first.isdecimal() and len(first) < 16):
+            raise Http404("the position must be an integer")
+        selection = MessageSelector(
+            END_POSITION, groups=(group,) if group else (), search=parse_search(request.GET)
+        )
+        limit = PREVIEW_MESSAGE_COUNT if "preview" in request.GET else MESSAGES_PER_PAGE
+        page = (
+            self.cluster.adapter()
+            .dead_letters()
+            .page(self.key, selection, int(first), limit, MAX_LISTED_BODY_BYTES)
+        )
+        rows = with_previews(page.messages, self.key[1])
+        return self.show(
+            rows=rows,
+            next_position=page.next_position,
+            end=page.end,
+            first=int(first),
+            search_gaps=describe_search_gaps(page.search_gaps),
+        )
+
+
+class DeadLetterMessageView(QueueView):
+    """Show one dead letter. With ``download``, return its body as a file."""
+
+    template = "dead_letters/message.html"
+    section = "dead-letters"
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
+        position, is_download = int(self.names["position"]), "download" in request.GET
+        limit, selection = (
+            END_POSITION if is_download else MAX_SHOWN_BODY_BYTES,
+            MessageSelector(END_POSITION, (position,)),
+        )
+        page = self.cluster.adapter().dead_letters().page(self.key, selection, position, 1, limit)
+        if not page.messages:
+            raise NotFound(_("This message is no longer in the queue."))
+        row = page.messages[0]
+        if is_download:
+            return body_download(request, self.cluster.adapter(), self.key, row)
+        return self.show(message=message_details([row], self.key[1])[0], number=row.get("place", position))
+
+
+MAX_EDITABLE_BODY_BYTES: Final = 4 << 20
+DEFAULT_STOP_AFTER: Final = 10
+MAX_SUGGESTED_QUEUES: Final = 1000
+"""The number of queue names offered for autocompletion. Other names can still be typed."""
+DEATH_HEADER_PREFIXES: Final = ("x-death", "x-first-death-", "x-last-death-")
+"""Headers that record the dead-lettering history. They cannot be edited."""
+
+
+class DeadLetterOperationView(QueueOperationView):
+    """Base view for operations on a queue's messages: selected ones, those with a cause, search results, or all."""
+
+    fields_template = "dead_letters/_selection.html"
+    has_live_preview = True
+
+    def clean_positions(self, form: QueryDict) -> list[int] | None:
+        return parse_selection(form)[0]
+
+    def clean_groups(self, form: QueryDict) -> list[str]:
+        return parse_selection(form)[1]
+
+    def clean_search(self, form: QueryDict) -> str:
+        """Return the search, which applies only if no message is selected."""
+        return "" if self.clean_positions(form) else parse_search(form)
+
+    def clean_oldest(self, form: QueryDict) -> int | None:
+        return parse_whole_number(form.get("oldest", ""), _("the number of messages"))
+
+    def clean_until(self, form: QueryDict) -> int | None:
+        return parse_whole_number(form.get("until", ""), _("the end position"))
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        positions, groups = parse_selection(form)
+        return {
+            "positions": positions,
+            "groups": groups,
+            "search": self.clean_search(form),
+            "of_queue": self.is_from_queue_page,
+        }
+
+    def back_url(self) -> str:
+        page = "queue-messages" if self.is_from_queue_page else "dead-letter-queue"
+        return reverse(page, args=(self.cluster.slug, self.names["vhost"], self.names["name"]))
+
+    @property
+    def is_from_queue_page(self) -> bool:
+        """True if the dialog was opened from a queue's Messages tab rather than from a dead-letter page."""
+        return "of_queue" in self.request.GET or "of_queue" in self.request.POST
+
+
+class DiscardView(DeadLetterOperationView):
+    kind = Discard()
+    title = gettext_lazy("Discard from %s")
+    confirmation_kwarg = "name"
+
+
+class ExportView(DeadLetterOperationView):
+    kind = Export()
+    title = gettext_lazy("Export from %s")
+
+
+class RedriveView(DeadLetterOperationView):
+    """Redrive or move messages. A single message can be edited first."""
+
+    kind = Redrive()
+    fields_template = "dead_letters/_redrive_fields.html"
+    _selected_messages: Sequence[Message] | None = None
+    """The single selected message, cached because reading it from RabbitMQ gets and requeues it."""
+
+    def heading(self, form: QueryDict) -> str:
+        title = _("Move messages from %s") if self.is_from_queue_page else _("Redrive %s")
+        return title % queue_name(self.names["vhost"], self.names["name"])
+
+    def is_submitted(self, form: QueryDict) -> bool:
+        return self.clean_queue(form) != ""
+
+    def clean_stop_after(self, form: QueryDict) -> int | None:
+        text = form.get("stop_after", str(DEFAULT_STOP_AFTER))
+        return parse_whole_number(text, _("the limit for messages that are dead-lettered again"))
+
+    def clean_queue(self, form: QueryDict) -> str | None:
+        return form.get("to_queue", "").strip()[:255] if self._destination(form) == "queue" else None
+
+    def clean_exchange(self, form: QueryDict) -> str | None:
+        return form.get("exchange", "")[:255] if self._destination(form) == "exchange" else None
+
+    def clean_routing_key(self, form: QueryDict) -> str | None:
+        return (form.get("routing_key", "")[:255] or None) if self._destination(form) == "exchange" else None
+
+    def _destination(self, form: QueryDict) -> str:
+        """Return "back" (the original queue), "queue" or "exchange"."""
+        return form.get("to") or ("queue" if self.is_from_queue_page else "back")
+
+    def clean_edit(self, form: QueryDict) -> dict[str, Any] | None:
+        """Return the edited message, or None if unchanged. Raises ``ValueError`` and ``ClusterError``."""
+        if "properties" not in form:
+            return None
+        try:
+            properties = json.loads(form.get("properties", ""), parse_float=exact_float)
+        except InexactNumber:
+            raise
+        except (ValueError, RecursionError) as error:
+            raise ValueError(_("the properties are not valid JSON: %s") % error) from None
+        if not isinstance(properties, dict):
+            raise ValueError(_("the properties must be a JSON object"))
+        row = self._editable_message(form)
+        body = self._edited_body(form, row, properties)
+        if body is None:
+            # Compared as JSON, because in Python 1, 1.0 and True are equal.
+            if row is not None and _canonical(properties) == _canonical(_editable_properties(row)):
+                return None
+            return {"payload": None, "payload_encoding": "string", "properties": properties}
+        if body.isascii() and b"\0" not in body:  # PostgreSQL cannot store NUL in JSON
+            return {"payload": body.decode(), "payload_encoding": "string", "properties": properties}
+        return {
+            "payload": base64.b64encode(body).decode(),
+            "payload_encoding": "base64",
+            "properties": properties,
+        }
+
+    def _edited_body(self, form: QueryDict, row: Message | None, properties: dict[str, Any]) -> bytes | None:
+        """Return the new body, encoded as ``properties`` declare, or None if the body is unchanged."""
+        encoding, payload = encoding_of(properties), form.get("payload")
+        stored = None if row is None or row["truncated"] else body_of(row)
+        if (file := self.request.FILES.get("payload_file")) is not None:
+            if (file.size or 0) > MAX_EDITABLE_BODY_BYTES:
+                raise ValueError(
+                    _("the file is too large: an edited body can have at most %s bytes")
+                    % f"{MAX_EDITABLE_BODY_BYTES:,}"
+                )
+            file.seek(0)
+            body: bytes = file.read()
+        elif payload is None:
+            return None
+        elif form.get("payload_encoding") == "base64":
+            body = decode_base64(payload)
+        elif row is not None and (editable := _editable_body(row)) is not None:
+            body = editable.encode(payload, encoding)
+        else:
+            body = encoding.compress(encode_text(normalize_newlines(payload), encoding.charset))
+        if row is None or body != stored or encoding != encoding_of(row["properties"]):
+            check_compression(body, encoding)
+        return None if body == stored else body
+
+    def _editable_message(self, form: QueryDict) -> Message | None:
+        """Return the selected message if exactly one is selected and it is small enough to edit."""
+        positions, _groups = parse_selection(form)
+        if positions is None or len(positions) != 1 or not self.cluster.read_scope.includes(**self.names):
+            return None
+        if self._selected_messages is None:
+            key = (self.names["vhost"], self.names["name"])
+            dead_letters = self.cluster.adapter().dead_letters()
+            self._selected_messages = dead_letters.page(
+                key, MessageSelector(END_POSITION, tuple(positions)), positions[0], 1, MAX_TEXT_BYTES
+            ).messages
+        return (
+            self._selected_messages[0]
+            if self._selected_messages
+            and self._selected_messages[0]["payload_bytes"] <= MAX_EDITABLE_BODY_BYTES
+            else None
+        )
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        queues = get_state(self.cluster).queues.copy()
+        context = {
+            **super().extra_context(form),
+            "stop_after": form.get("stop_after", str(DEFAULT_STOP_AFTER)),
+            "to": self._destination(form),
+            "confirm": _("Move messages") if self.is_from_queue_page else self.kind.title,
+            "queues": sorted(name for vhost, name in queues if vhost == self.names["vhost"])[
+                :MAX_SUGGESTED_QUEUES
+            ],
+        }
+        row = self._editable_message(form)
+        if row is None:
+            return context
+        queue = (self.names["vhost"], self.names["name"])
+        record_message_access(self.cluster, "viewed", queue, position=row["position"], preview=self.kind.name)
+        # Header bytes that are not UTF-8 are lone surrogates here. As JSON escapes they survive the form.
+        properties = json.dumps(_editable_properties(row), indent=2, ensure_ascii=False)
+        properties = properties.encode("utf-8", "backslashreplace").decode()
+        editable = _editable_body(row)
+        payload = base64.b64encode(body_of(row)).decode() if editable is None else editable.form_text
+        return context | {
+            "editable": True,
+            "position": row["position"],
+            "payload_bytes": row["payload_bytes"],
+            "is_body_complete": not row["truncated"],
+            "payload": form.get("payload", payload),
+            "payload_encoding": "base64" if editable is None else "string",
+            "compressions": () if editable is None else editable.encoding.compressions,
+            "properties": form.get("properties", properties),
+        }
+
+
+def _editable_body(row: Message) -> EditableBody | None:
+    return None if row["truncated"] else EditableBody.decode(body_of(row), encoding_of(row["properties"]))
+
+
+def _canonical(properties: dict[str, Any]) -> str:
+    return json.dumps(properties, sort_keys=True)
+
+
+def _editable_properties(row: Message) -> dict[str, Any]:
+    """Return the properties and headers that can be edited as JSON."""
+    headers = {
+        name: value for name, value in row["headers"].items() if not name.startswith(DEATH_HEADER_PREFIXES)
+    }
+    properties = {
+        name: value["$time"] if isinstance(value, dict) and "$time" in value else value
+        for name, value in row["properties"].items()
+    }
+    return {**properties, "headers": headers}

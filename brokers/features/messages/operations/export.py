@@ -1,0 +1,383 @@
+"""Export messages to JSON Lines files, which expire after a retention period, and export broker definitions."""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import json
+import os
+import shutil
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Any, ClassVar, Final, Self
+
+from django.conf import settings
+from django.utils import timezone
+
+from brokers import models
+from brokers.adapters.compat.definitions import for_rabbitmq
+from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import Definitions
+from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES, Message
+from brokers.adapters.interfaces.messages import Messages
+from brokers.adapters.interfaces.shovels import without_move_objects
+from brokers.features.dead_letters.operations import (
+    SelectionParameters,
+    describe_selection,
+    message_selection,
+    resolve_selection,
+    search_warnings,
+)
+from brokers.features.retention.operations import retention_period
+from brokers.framework.operations.base import (
+    BackgroundOperation,
+    Job,
+    Plan,
+    PreconditionFailed,
+    QueueOperation,
+    Step,
+)
+from brokers.models import Operation
+from brokers.signals import action_performed
+from brokers.utils import plurals
+from brokers.utils.authorization import SELECTED_QUEUES, Access
+from brokers.utils.encrypted_fields import mask_secrets
+from brokers.utils.formatting import duration, size
+from brokers.utils.translatable import format_plural, gettext_lazy, ngettext
+from brokers.utils.translatable import gettext as _
+
+PAGE_SIZE: Final = 200
+"""Max messages per request to the broker, which returns fewer if they are large."""
+CHECKPOINT_INTERVAL_S: Final = 1.0
+"""Interval at which the export file is fsynced and the operation's progress is saved."""
+DOWNLOADABLE_STATES: Final = (Operation.State.DONE, Operation.State.PARTIAL)
+"""The states of an export whose file can be downloaded."""
+
+
+class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionParameters]):
+    """Writes the selected messages to a file without removing them from the queue."""
+
+    name: ClassVar[str] = "export"
+    title = gettext_lazy("Export")
+    access = Access(reads=(SELECTED_QUEUES,), writes=(SELECTED_QUEUES,))
+    parameter_model = SelectionParameters
+    can_be_partial = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SelectionParameters
+    ) -> Plan[SelectionParameters]:
+        queue, dead_letters = cluster.queue(params.vhost, params.name), cluster.dead_letters()
+        resolved, _origin_queues = resolve_selection(params, dead_letters)
+        unreadable, required_bytes = 0, queue.bytes or 0
+        if not params.is_whole_queue:
+            required_bytes = dead_letters.count(queue.key, message_selection(resolved))[1]
+        if not dead_letters.can_read_beyond_summary and params.positions is None:
+            grouping = dead_letters.groups(queue.key)
+            unreadable = grouping.messages - grouping.counted
+            resolved = resolved.replace(count=min(resolved.count, grouping.counted))
+        delete_expired()
+        if required_bytes > (free := available_bytes()):
+            raise PreconditionFailed(
+                _(
+                    "These messages take %(size)s, but only %(available)s is available for exports. Export "
+                    "fewer messages, or wait until old exports are deleted."
+                )
+                % {"size": size(required_bytes), "available": size(free)}
+            )
+        lines = (
+            _("%(messages)s in %(queue)s (%(size)s) will be written to a file, one JSON object per line.")
+            % {"messages": describe_selection(resolved), "queue": params.name, "size": size(required_bytes)},
+            _("The messages stay in the queue. Messages that arrive from now on are not exported."),
+            _("Operators can download the file from this operation's page for %s, after which it is deleted.")
+            % duration(retention_period("exports").total_seconds()),
+        )
+        warnings = (
+            ngettext(
+                "%s newer message cannot be read and will not be exported. Do not discard it on the "
+                "assumption that it was.",
+                "%s newer messages cannot be read and will not be exported. Do not discard them on the "
+                "assumption that they were.",
+                unreadable,
+            )
+            % f"{unreadable:,}",
+        )
+        return Plan(
+            lines,
+            (warnings if unreadable else ()) + search_warnings(resolved),
+            {"until": resolved.until},
+            resolved,
+        )
+
+    def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:
+        params, cursor = job.params, job.cursor
+        queue, selection = (params.vhost, params.name), message_selection(params)
+        dead_letters, messages = cluster.dead_letters(), cluster.messages()
+        with ResumableFile(export_path(job.pk), cursor.get("size", 0)) as file:
+            if not file.is_intact:
+                cursor = {}
+            position: int | None = cursor.get("at", 0)
+            done = done_at_checkpoint = cursor.get("done", 0)
+            body_bytes = cursor.get("bodies", 0)
+            last_checkpoint_at = time.monotonic()
+            max_messages = params.oldest or params.count
+            while position is not None and done < max_messages:
+                if not available_bytes():
+                    raise RequestRejected(
+                        _("The space for exports is full. Export fewer messages at a time.")
+                    )
+                page = dead_letters.page(
+                    queue,
+                    selection,
+                    position,
+                    job.batch_size(min(PAGE_SIZE, max_messages - done)),
+                    WHOLE_MESSAGE_BYTES,
+                )
+                for message in page.messages:
+                    try:
+                        file.add(_json_line(message, messages, queue))
+                    except NotFound:
+                        continue  # removed from the queue since the page was read
+                    done += 1
+                    body_bytes += message["payload_bytes"]
+                position = page.next_position
+                if (
+                    position is None
+                    or job.rate
+                    or time.monotonic() - last_checkpoint_at >= CHECKPOINT_INTERVAL_S
+                ):
+                    file.sync()
+                    cursor = {"at": position, "size": file.size, "done": done, "bodies": body_bytes}
+                    yield Step(
+                        cursor, done, params.count, done - done_at_checkpoint, _("%s written") % f"{done:,}"
+                    )
+                    done_at_checkpoint, last_checkpoint_at = done, time.monotonic()
+        return {
+            **self.partial_result(cursor),
+            "left": max(0, params.count - done),
+            "file": export_path(job.pk).name,
+        }
+
+    def verify_result(
+        self, cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        path = export_directory() / result["file"]
+        try:
+            lines, length = sum(chunk.count(b"\n") for chunk in read_chunks(path)), path.stat().st_size
+        except OSError as error:
+            yield _("The export file cannot be read: %s.") % error.strerror
+            return
+        if (lines, length) != (result["done"], result["bytes"]):
+            yield _("The export file is damaged: it has %(lines)s lines for %(messages)s. Export again.") % {
+                "lines": f"{lines:,}",
+                "messages": plurals.messages(result["done"]),
+            }
+        if result["left"]:
+            yield _("%(left)s of %(count)s selected messages are not in the export file.") % {
+                "left": f"{result['left']:,}",
+                "count": f"{params.count:,}",
+            }
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the message count (``done``), file size (``bytes``) and total body size (``bodies``) so far.
+
+        The final result adds ``left``, the number of messages that left the queue before they could be exported.
+        """
+        return {
+            "done": cursor.get("done", 0),
+            "bytes": cursor.get("size", 0),
+            "bodies": cursor.get("bodies", 0),
+        }
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = format_plural(
+            "Exported %(count)s message (%(size)s).",
+            "Exported %(count)s messages (%(size)s).",
+            result["done"],
+            size=size(result["bodies"]),
+        )
+        if result["left"]:
+            text += (
+                " "
+                + ngettext(
+                    "%s message left the queue before it could be exported.",
+                    "%s messages left the queue before they could be exported.",
+                    result["left"],
+                )
+                % f"{result['left']:,}"
+            )
+        return text
+
+
+def _json_line(message: Message, messages: Messages, queue: tuple[str, str]) -> Iterator[bytes]:
+    """Yield a message as one JSON line. A truncated body is fetched in chunks and written as base64."""
+    if not message["truncated"]:
+        yield json.dumps(message, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n"
+        return
+    rest = {name: value for name, value in message.items() if name != "payload"}
+    rest |= {"payload_encoding": "base64", "truncated": False}
+    yield json.dumps(rest, ensure_ascii=False).encode("utf-8", "backslashreplace")[:-1] + b', "payload": "'
+    remainder = b""
+    for chunk in messages.body(queue, message["position"]):
+        data = remainder + chunk
+        aligned_length = len(data) // 3 * 3
+        remainder = data[aligned_length:]
+        yield base64.b64encode(data[:aligned_length])
+    yield base64.b64encode(remainder) + b'"}\n'
+
+
+def record_download(operation: models.Operation) -> None:
+    """Record in the audit log that the file of the export ``operation`` was downloaded."""
+    action_performed.send(
+        models.Operation,
+        kind="exports.downloaded",
+        subject=operation.target,
+        cluster=operation.cluster.slug,
+        operation=operation.pk,
+    )
+
+
+def export_definitions(cluster: models.Cluster, user: Any, *, hashes: bool) -> Definitions:
+    """Export the current definitions and record the export. Raises ``ClusterError``.
+
+    Without ``hashes``, password hashes are empty, which RabbitMQ reads as "no password". New passwords must
+    then be set after an import.
+    """
+    definitions = dict(for_rabbitmq(without_move_objects(cluster.adapter().content().definitions()[1])))
+    if hashes:
+        description = _("All definitions, with the password hashes of the broker's users.")
+    else:
+        description = _("All definitions, without the password hashes of the broker's users.")
+        definitions["users"] = [{**row, "password_hash": ""} for row in definitions.get("users", ())]
+        # The URIs of RabbitMQ shovels and federation upstreams contain passwords.
+        for section in definitions.keys() & {"parameters", "global_parameters"}:
+            definitions[section] = mask_secrets(definitions[section])
+    now = timezone.now()
+    models.Operation.objects.create(
+        kind=Export.name,
+        cluster=cluster,
+        target="the definitions",
+        params={"hashes": hashes},
+        plan={"lines": [description]},
+        state=models.Operation.State.DONE,
+        progress=100,
+        step=description,
+        started=now,
+        finished=now,
+        created_by=user,
+    )
+    return definitions
+
+
+MAX_TOTAL_BYTES: Final = 20 << 30
+"""Max total size of all export files."""
+MIN_FREE_DISK_BYTES: Final = 1 << 30
+"""Disk space that exports must leave free."""
+READ_CHUNK_BYTES: Final = 1 << 20
+
+
+def export_path(pk: int) -> Path:
+    """Return the path of the file that export operation ``pk`` writes."""
+    return export_directory() / f"{pk}.jsonl"
+
+
+def describe_missing_file(operation: Operation) -> str:
+    """Return why this console does not have the file of the finished export ``operation``."""
+    if operation.finished is None or operation.finished <= timezone.now() - retention_period("exports"):
+        return _("The export file has expired and was deleted.")
+    return _(
+        "This console does not have the export file. Another console wrote it, or it was deleted with the data "
+        "directory. Export the messages again."
+    )
+
+
+def export_directory() -> Path:
+    """Return the export directory, creating it if necessary."""
+    directory = Path(settings.MQ_HOME) / "exports"
+    directory.mkdir(mode=0o700, exist_ok=True)
+    return directory
+
+
+def available_bytes() -> int:
+    """Return the disk space that new exports may use."""
+    used_bytes = 0
+    for file in _files():
+        with suppress(FileNotFoundError):  # it was just deleted
+            used_bytes += file.stat().st_size
+    free = shutil.disk_usage(export_directory()).free
+    # Never exceed the remaining free space, because nodes that are low on disk delete queue history.
+    return max(0, min(MAX_TOTAL_BYTES - used_bytes, free - MIN_FREE_DISK_BYTES, free - used_bytes))
+
+
+def _files() -> Iterator[Path]:
+    return export_directory().glob("[0-9]*.jsonl")
+
+
+def read_chunks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while chunk := file.read(READ_CHUNK_BYTES):
+            yield chunk
+
+
+def delete_expired(now: datetime | None = None) -> int:
+    """Delete expired files and those of failed or canceled exports. Return the number deleted."""
+    cutoff = (now or timezone.now()) - retention_period("exports")
+    count = 0
+    for file in _files():
+        row = Operation.objects.filter(pk=int(file.stem)).first()
+        if row is not None and (
+            row.state in Operation.OPEN_STATES
+            or (row.state in DOWNLOADABLE_STATES and row.finished is not None and row.finished > cutoff)
+        ):
+            continue
+        file.unlink(missing_ok=True)
+        count += 1
+    return count
+
+
+class ResumableFile:
+    """A file that is appended to from offset ``size``. Later bytes from an interrupted attempt are truncated.
+
+    Raises ``TemporarilyUnavailable`` while another process holds the file's lock.
+    """
+
+    def __init__(self, path: Path, size: int) -> None:
+        self._file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b")
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._file.close()
+            raise TemporarilyUnavailable(_("another process is still writing this export")) from None
+        self.is_intact = self._file.seek(0, os.SEEK_END) >= size
+        """False if the file is shorter than ``size``, in which case it is rewritten from the start."""
+        self.size = size if self.is_intact else 0
+        self._truncate()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._file.close()
+
+    def add(self, parts: Iterable[bytes]) -> None:
+        """Write all of ``parts``, or none of them if an error occurs."""
+        size = 0
+        try:
+            for part in parts:
+                size += self._file.write(part)
+        except BaseException:
+            self._truncate()
+            raise
+        self.size += size
+
+    def sync(self) -> None:
+        """Flush the file and fsync it."""
+        self._file.flush()
+        os.fsync(self._file.fileno())
+
+    def _truncate(self) -> None:
+        self._file.seek(self.size)
+        self._file.truncate()

@@ -1,0 +1,121 @@
+"""The operation that publishes a single message from the console."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Final
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.types import QueueKey
+from brokers.framework.operations.base import (
+    WRITES_CLUSTER,
+    WRITES_QUEUES,
+    OperationType,
+    Plan,
+    PreconditionFailed,
+    Report,
+)
+from brokers.framework.operations.parameters import Internal, JsonObject, Name, VHostParameters
+from brokers.framework.operations.routing_access import has_routing_headers
+from brokers.utils.authorization import Access
+from brokers.utils.editable_body import encode_text, encoding_of
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy, gettext_noop
+
+MAX_LISTED_QUEUES: Final = 8
+
+
+class PublishParameters(VHostParameters):
+    routing_key: Name = Field(title=gettext_noop("Routing key"), description="Routing key of the message.")
+    payload: str = Field(description="Message body, as text.")
+    exchange: Name = Field(
+        default="",
+        title=gettext_noop("Exchange"),
+        description="Exchange to publish to. Default: the default exchange.",
+    )
+    properties: JsonObject = Field(
+        default={}, description="AMQP properties of the message, including headers."
+    )
+    name: Internal[str | None] = Field(
+        default=None, description="Queue from whose page the message was published."
+    )
+
+
+class PublishMessage(OperationType[PublishParameters]):
+    """Publishes one message. The payload and properties are stored with the operation for auditing."""
+
+    name: ClassVar[str] = "publish"
+    title = gettext_lazy("Publish")
+    access = WRITES_QUEUES
+    required_capability = "publish"
+    parameter_model = PublishParameters
+
+    def target(self, params: PublishParameters) -> str:
+        if params.name is not None:
+            return queue_name(params.vhost, params.name)
+        return params.exchange or params.routing_key
+
+    def queues(self, params: PublishParameters) -> Sequence[QueueKey]:
+        # The default exchange routes to the queue that the key names. Bindings of other exchanges can change.
+        return () if params.exchange else [(params.vhost, params.routing_key)]
+
+    def extra_access(self, row: models.Cluster, params: PublishParameters) -> Iterator[Access]:
+        if has_routing_headers(params.properties):
+            yield WRITES_CLUSTER
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: PublishParameters
+    ) -> Plan[PublishParameters]:
+        _encode_body(params)  # refuses text that the declared charset cannot encode
+        headers = params.properties.get("headers") or {}
+        try:
+            routed = cluster.topology().route(params.vhost, params.exchange, params.routing_key, headers)
+        except TemporarilyUnavailable:
+            raise
+        except RequestRejected as error:  # the message can still be published
+            return Plan((), (_("The destination queues cannot be determined: %s.") % error,), {}, params)
+        if routed.unroutable:
+            return Plan((), (_("This message is unroutable: no binding matches it."),), {}, params)
+        lines = (
+            _("The message will be routed to: %s.")
+            % _format_names([reached.queue for reached in routed.reached]),
+        )
+        return Plan(lines, (), {}, params)
+
+    def run(self, cluster: Cluster, params: PublishParameters, report: Report) -> dict[str, Any]:
+        published = cluster.messages().publish(
+            params.vhost,
+            params.exchange,
+            params.routing_key,
+            _encode_body(params),
+            params.properties,
+        )
+        return {"queues": list(published.queues)}
+
+    def verify_result(
+        self, cluster: Cluster, params: PublishParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        # The publisher confirm is the authoritative answer. A consumer may already have taken the message.
+        if not result["queues"]:
+            yield _("The message is unroutable: no binding matches it.")
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Published and confirmed by %s.") % _format_names(result["queues"])
+
+
+def _encode_body(params: PublishParameters) -> bytes:
+    """Encode the text of the payload with the charset and the compression that the properties declare."""
+    encoding = encoding_of(params.properties)
+    try:
+        return encoding.compress(encode_text(params.payload, encoding.charset))
+    except ValueError as error:
+        raise PreconditionFailed(str(error)) from error
+
+
+def _format_names(queues: list[str]) -> str:
+    return ", ".join(queues[:MAX_LISTED_QUEUES]) + (", …" if len(queues) > MAX_LISTED_QUEUES else "")

@@ -1,0 +1,637 @@
+"""Message history and replay. On RabbitMQ, the history is stored in a separate stream."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, ClassVar, Final
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import (
+    ClusterError,
+    ClusterUnavailable,
+    NotFound,
+    RequestRejected,
+    TemporarilyUnavailable,
+)
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
+from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Selection, SelectionResult
+from brokers.adapters.stream_gaps import describe_gaps
+from brokers.adapters.types import Queue
+from brokers.framework.operations.base import (
+    WRITES_QUEUES,
+    Job,
+    Plan,
+    PreconditionFailed,
+    QueueOperation,
+    Report,
+    Step,
+    refuse_if,
+)
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.destinations import (
+    DestinationParameters,
+    Destinations,
+    Load,
+    Sample,
+    destination_params,
+    loads_through,
+)
+from brokers.framework.operations.parameters import (
+    Internal,
+    JsonObject,
+    Name,
+    NonNegativeInt,
+    QueueParameters,
+)
+from brokers.framework.operations.risks import is_accepted, risks_of_alterations
+from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.utils import plurals
+from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.utils.formatting import duration, size
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy, join_texts, ngettext
+
+HISTORY_BYTES_RANGE: Final = (100 << 20, 1 << 30, 1 << 50)
+"""Minimum, default and maximum size limit of the stream that stores a queue's history on RabbitMQ.
+
+A smaller stream would delete segments constantly, and RabbitMQ closes the connection of a consumer that
+starts reading during a deletion.
+"""
+HISTORY_AGE_RANGE_S: Final = (60, 7 * 86400, 10 * 365 * 86400)
+"""Minimum, default and maximum age limit for the messages in a queue's history on RabbitMQ."""
+
+
+class KeepHistoryParameters(QueueParameters):
+    keep: bool = Field(
+        default=True, description="Keep a message history. False deletes the existing history."
+    )
+    bytes: NonNegativeInt = Field(
+        default=HISTORY_BYTES_RANGE[1], description="Max size of the history, in bytes."
+    )
+    seconds: NonNegativeInt = Field(
+        default=HISTORY_AGE_RANGE_S[1], description="Max age of the messages in the history, in seconds."
+    )
+
+
+class KeepHistory(QueueOperation[KeepHistoryParameters]):
+    """Enables or disables the message history of a queue."""
+
+    name: ClassVar[str] = "keep-history"
+    title = gettext_lazy("Keep history")
+    access = WRITES_QUEUES
+    parameter_model = KeepHistoryParameters
+
+    def is_destructive(self, params: KeepHistoryParameters) -> bool:
+        return not params.keep
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: KeepHistoryParameters
+    ) -> Plan[KeepHistoryParameters]:
+        histories = _histories(cluster)
+        queue = (params.vhost, params.name)
+        limits = histories.limits_by_queue().get(queue)
+        basis = {"kept": limits is not None}
+        if not params.keep:
+            if limits is None:
+                raise PreconditionFailed(_("History is not enabled for this queue."))
+            lines = (_("Stream %s and all messages in it will be deleted.") % histories.stream_name(queue),)
+            return Plan(lines, (_("These messages can no longer be replayed afterward."),), basis, params)
+        refuse_if(_history_validation_error(cluster.queue(*queue), limits, params))
+        sources = histories.sources(queue)
+        requested_limits = HistoryLimits(params.bytes, params.seconds)
+        return Plan(
+            tuple(_history_lines(histories.stream_name(queue), requested_limits, sources)),
+            tuple(_history_warnings(params.name, sources)),
+            {**basis, "sources": len(sources.included)},
+            params,
+        )
+
+    def run(self, cluster: Cluster, params: KeepHistoryParameters, report: Report) -> dict[str, Any]:
+        histories = _histories(cluster)
+        queue, keep = (params.vhost, params.name), params.keep
+        if keep:
+            histories.enable(queue, HistoryLimits(params.bytes, params.seconds))
+        else:
+            histories.disable(queue)
+        return {"keep": keep}
+
+    def verify_result(
+        self, cluster: Cluster, params: KeepHistoryParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        histories, queue = _histories(cluster), (params.vhost, params.name)
+        stream, limits = histories.stream_name(queue), histories.limits_by_queue().get(queue)
+        if not params.keep:
+            if limits is not None:
+                yield _("The stream %s still exists.") % stream
+            return
+        if limits != HistoryLimits(params.bytes, params.seconds):
+            yield _("The stream %s does not exist with the requested limits.") % stream
+            return
+        present = cluster.topology().bindings(queue[0], destination=("queue", stream)).rows
+        for binding in histories.sources(queue).included:
+            if replace(binding, destination=stream) not in present:
+                yield _("The stream %(stream)s is not bound to %(exchange)s with the key %(key)s.") % {
+                    "stream": stream,
+                    "exchange": binding.source,
+                    "key": repr(binding.routing_key),
+                }
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        if result["keep"]:
+            return _("Enabled history. New messages are retained from now on.")
+        return _("Disabled history.")
+
+
+def _histories(cluster: Cluster) -> Histories:
+    histories = cluster.histories()
+    if histories is None:
+        raise PreconditionFailed(
+            _("This cluster retains the history of every replicated queue automatically.")
+        )
+    return histories
+
+
+def _history_validation_error(
+    queue: Queue, limits: HistoryLimits | None, params: KeepHistoryParameters
+) -> str:
+    if limits is not None:
+        return _(
+            "History is already enabled (up to %(size)s, for %(time)s). To change the limits, disable it "
+            "and enable it again."
+        ) % {"size": size(limits.bytes), "time": duration(limits.seconds)}
+    if queue.type == "stream":
+        return _("A stream retains its own messages, so you can already browse and replay its history.")
+    if queue.exclusive or queue.auto_delete:
+        return _("History is not available for exclusive or auto-delete queues.")
+    for value, (minimum, _default, maximum), format_limit in (
+        (params.bytes, HISTORY_BYTES_RANGE, size),
+        (params.seconds, HISTORY_AGE_RANGE_S, duration),
+    ):
+        if not minimum <= value <= maximum:
+            return _("The history limit must be between %(minimum)s and %(maximum)s, not %(value)s.") % {
+                "minimum": format_limit(minimum),
+                "maximum": format_limit(maximum),
+                "value": format_limit(value),
+            }
+    return ""
+
+
+def _history_lines(stream: str, limits: HistoryLimits, sources: HistorySources) -> Iterator[str]:
+    exchanges = list(dict.fromkeys(binding.source for binding in sources.included))
+    if exchanges:
+        yield _(
+            "Stream %(stream)s will be declared with the same bindings as the queue, to %(exchanges)s."
+        ) % {
+            "stream": stream,
+            "exchanges": format_names(exchanges),
+        }
+    else:
+        yield _("Stream %s will be declared.") % stream
+    yield _("Binding changes are applied to the stream within 30 seconds.")
+    yield _(
+        "The stream retains routed messages for %(time)s, even after they leave the queue, up to %(size)s "
+        "per node. The oldest messages are removed first."
+    ) % {"time": duration(limits.seconds), "size": size(limits.bytes)}
+    yield _("Streams drop table and array headers such as x-death, so replayed messages will not have them.")
+
+
+def _history_warnings(name: str, sources: HistorySources) -> Iterator[str]:
+    yield _(
+        "History adds about half to RabbitMQ's work per message. In one measurement, a queue's throughput "
+        "fell from 4,500 to 3,000 messages per second."
+    )
+    if not sources.included:
+        yield _("The queue has no bindings, so no messages would be retained.")
+    yield (
+        _(
+            "Messages published through the default exchange are not retained, because it has no bindings. "
+            "To retain them, bind the queue to amq.direct with routing key %s and publish there."
+        )
+        % name
+    )
+    yield _(
+        "Streams do not support decimal headers (type D). RabbitMQ closes the connection of a client that "
+        "publishes one, such as a Python client that sends a Decimal."
+    )
+    if sources.excluded:
+        yield _(
+            "Messages routed by %s are not retained. That exchange picks one queue per message, so some "
+            "messages would reach only the history."
+        ) % format_names(list(dict.fromkeys(binding.source for binding in sources.excluded)))
+
+
+POLL_INTERVAL_S: Final = 0.5
+"""Interval between polls of the node that runs the replay."""
+NODE_TIMEOUT_S: Final = 10.0
+"""Time for which the node that runs a replay may be unreachable before another node takes over."""
+COUNTER_NAMES: Final = ("published", "unroutable", "gone", "unreadable")
+"""The counters in a replay's stored result. ``gone`` counts messages that retention removed before the replay."""
+
+
+class ReplayParameters(DestinationParameters):
+    first: NonNegativeInt | None = Field(default=None, description="Position of the first message to replay.")
+    end: NonNegativeInt | None = Field(default=None, description="Position after the last message to replay.")
+    key: Name | None = Field(
+        default=None, description="Replay only the messages whose routing key matches this pattern."
+    )
+    headers: JsonObject | None = Field(
+        default=None, description="Replay only the messages with these header values."
+    )
+    search: str = Field(default="", description="Replay only the messages that match this search query.")
+    to_vhost: Name | None = Field(
+        default=None, description="Destination virtual host. Default: the same virtual host."
+    )
+    to_queue: Name | None = Field(default=None, description="Destination queue. Default: the same queue.")
+    to_exchange: Name | None = Field(default=None, description="Destination exchange, instead of a queue.")
+    to_key: Name | None = Field(
+        default=None, description="Routing key for the exchange. Default: the original key of each message."
+    )
+    since: Internal[float | None] = Field(
+        default=None, description="Start of the time range, as a Unix timestamp."
+    )
+    until: Internal[float | None] = Field(
+        default=None, description="End of the time range, as a Unix timestamp."
+    )
+    preview: Internal[int] = Field(default=0, description="Number of messages to return with the plan.")
+    replay: Internal[str] = Field(default="", description="ID of the replay in the headers of the messages.")
+
+    @property
+    def is_search(self) -> bool:
+        return bool(self.search or self.headers)
+
+    @property
+    def has_exchange(self) -> bool:
+        return bool(self.to_exchange)
+
+    @property
+    def span(self) -> tuple[int, int]:
+        """The half-open range of message positions to replay. Valid after ``plan()`` has resolved the selection."""
+        return self.first or 0, self.end or 0
+
+
+class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayParameters]):
+    """Republishes messages from a queue's history. Planning resolves the filters to a range of positions.
+
+    A node does the work (``engine/management/replay.py``) and the worker monitors it. If the worker dies, the next
+    one resumes monitoring. If the node dies, another node restarts from the last saved position, so messages
+    after it may be published twice. Such duplicates have the same ``replay`` and ``position`` headers.
+    """
+
+    name: ClassVar[str] = "replay"
+    title = gettext_lazy("Replay")
+    access = WRITES_QUEUES
+    parameter_model = ReplayParameters
+
+    def extra_access(self, row: models.Cluster, params: ReplayParameters) -> Iterator[Access]:
+        target = replay_target(params)
+        if target.queue is None:
+            yield Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
+        elif (destination := (target.vhost, target.queue)) not in self.queues(params):
+            yield Access(reads=(SELECTED_QUEUES,), writes=(Resource(destination),))
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: ReplayParameters) -> Plan[ReplayParameters]:
+        queue = cluster.queue(params.vhost, params.name)
+        if not queue.replicated and cluster.histories() is None:
+            raise PreconditionFailed(
+                _("This queue exists only in the memory of one node and does not retain settled messages.")
+            )
+        count = params.preview if row.allows(Access(reads=(Resource(queue.key),))) else 0
+        try:
+            matches = cluster.retained().find(
+                queue.key, replay_selection(params), replay_target(params), count
+            )
+        except (NotFound, RequestRejected) as error:
+            raise PreconditionFailed(str(error)) from error
+        resolved = params.replace(
+            first=matches.first,
+            end=matches.end,
+            since=None,
+            until=None,
+            preview=0,
+            count=matches.count,
+            replay=params.replay or secrets.token_hex(6),
+        )
+        gaps = describe_search_gaps(matches.search_gaps) + (
+            (describe_gaps(matches.gaps),) if matches.gaps else ()
+        )
+        if not matches.count:
+            no_match = _("No messages match. The queue retains messages from position %s.")
+            raise PreconditionFailed(join_texts(" ", (no_match % f"{matches.oldest:,}", *gaps)))
+        basis = {"first": resolved.first, "end": resolved.end, "count": resolved.count}
+        warnings = _replay_warnings(params, queue.consumers) + gaps
+        if cluster.histories() is not None:
+            warnings += (
+                _("Table and array headers are missing, because RabbitMQ streams do not store them."),
+            )
+        target, sample = replay_target(params), Sample(matches.count, matches.summary, matches.bytes)
+        warnings += tuple(sample.warnings(cluster))
+        origins = [queue.name] if target.vhost == queue.vhost else []
+        resolved = resolved.replace(
+            **destination_params(_loads(cluster, target, sample, matches.bytes), sample, origins)
+        )
+        lines, risks = _replay_lines(matches, params), risks_of_alterations(matches.summary.alterations)
+        return Plan(lines, warnings, basis, resolved, messages=matches.messages, risks=risks)
+
+    def transfers(
+        self, row: models.Cluster, cluster: Cluster, params: ReplayParameters
+    ) -> Iterable[Transfer]:
+        return _destinations(cluster, params).transfers()
+
+    def tallies(
+        self, cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
+    ) -> Iterable[Tally]:
+        handled = sum(result[name] for name in COUNTER_NAMES)
+        expected = max(params.count, handled)
+        if handled < expected and _skips_only_tracking_entries(cluster, params, result):
+            expected = handled
+        yield Tally(self.target(params), expected, result["published"])
+        yield from _destinations(cluster, params).tallies(result, max(0, params.count - result["published"]))
+
+    def steps(self, cluster: Cluster, job: Job[ReplayParameters]) -> Generator[Step, None, dict[str, Any]]:
+        monitor, destinations = _ReplayMonitor(cluster, job), _destinations(cluster, job.params)
+        destinations.start(job)
+        try:
+            while True:
+                destinations.recheck(monitor.count_handled)
+                monitor.poll()
+                step = monitor.step()
+                yield replace(step, cursor={**step.cursor, **destinations.as_json()})
+                if monitor.is_finished:
+                    return {**monitor.result(), **destinations.as_json()}
+                time.sleep(POLL_INTERVAL_S)
+        finally:
+            monitor.stop()
+
+    def halt(self, cluster: Cluster, job: Job[ReplayParameters]) -> None:
+        """Cancel the replay on every node, because the node saved with its progress may be out of date.
+
+        Otherwise the node would keep replaying until it has not been polled for a minute.
+        """
+        try:
+            nodes = [node.name for node in cluster.snapshot().nodes]
+        except ClusterError:
+            return
+        for node in nodes:
+            with suppress(ClusterError):
+                cluster.retained().replay_cancel(job.params.replay, node)
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: cursor.get(name, 0) for name in COUNTER_NAMES}
+
+    def other_problems(
+        self, cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        if result["unreadable"]:
+            yield _(
+                "Not replayed, because RabbitMQ cannot deliver them over AMQP 0-9-1: %s. The History page shows "
+                "their offsets."
+            ) % plurals.messages(result["unreadable"])
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = _("Replayed %s.") % plurals.messages(result["published"])
+        if result["unroutable"]:
+            text += " " + _("%s could not be routed.") % plurals.messages(result["unroutable"])
+        if result["gone"]:
+            text += " " + ngettext(
+                "%s message was removed by retention before it could be replayed.",
+                "%s messages were removed by retention before they could be replayed.",
+                result["gone"],
+            ) % (f"{result['gone']:,}")
+        return text
+
+
+class _ReplayMonitor:
+    """Starts a replay on a node, polls its progress, and restarts it on another node if that node fails."""
+
+    def __init__(self, cluster: Cluster, job: Job[ReplayParameters]) -> None:
+        params, cursor = job.params, job.cursor
+        self._cluster = cluster
+        self._retained = cluster.retained()
+        self._was_interrupted = job.was_interrupted
+        self._params = params
+        self._rate = job.rate or 0
+        self._name: str = params.replay
+        self._position: int = cursor.get("at", params.span[0])
+        self._earlier_counts = {name: cursor.get("before", {}).get(name, 0) for name in COUNTER_NAMES}
+        self._saved_counts = {name: cursor.get(name, 0) for name in COUNTER_NAMES}
+        self._node: str | None = cursor.get("node")
+        self._status: Replay | None = None
+        self._unreachable_since: float | None = None
+        self._has_started = False
+
+    @property
+    def is_finished(self) -> bool:
+        """True if the replay is complete.
+
+        Raises ``TemporarilyUnavailable`` if it failed, so that it is retried: a full queue may soon have room.
+        """
+        status = self._status
+        if status is None or status.state == "running":
+            return False
+        if status.state == "failed":
+            raise TemporarilyUnavailable(status.error)
+        return status.state == "done"
+
+    def count_handled(self) -> int:
+        """Return the number of messages that the replay has published or skipped so far."""
+        if self._node is not None and self._cluster.histories() is None:
+            self.poll()  # a node keeps publishing between polls, whereas the console publishes only during them
+        return sum(self._totals().values())
+
+    def poll(self) -> None:
+        """Fetch the status from the node, or start the replay if no node is running it."""
+        if self._node is None:
+            self._start()
+            return
+        try:
+            self._status = self._retained.replay_status(self._name, self._node)
+            self._unreachable_since = None
+        except NotFound:
+            self._restart()
+            return
+        except ClusterUnavailable:
+            self._unreachable_since = self._unreachable_since or time.monotonic()
+            if time.monotonic() - self._unreachable_since < NODE_TIMEOUT_S:
+                return
+            self._restart()
+            return
+        if self._status.state == "cancelled" or (self._status.state == "failed" and not self._has_started):
+            # The replay was stopped cleanly, or failed for a reason that the operator fixed before resuming.
+            self._earlier_counts = self._totals()
+            self._position = self._status.cursor
+            self._start()
+
+    def _restart(self) -> None:
+        """Restart the replay from the last polled position, because its node failed or no longer knows it."""
+        self._earlier_counts = self._saved_counts if self._status is None else self._totals()
+        if self._status is not None:
+            self._position = self._status.cursor
+        self._start()
+
+    def _start(self) -> None:
+        params = self._params
+        queue = (params.vhost, params.name)
+        span = (self._position, params.span[1])
+        # An earlier attempt may have started the replay without receiving the response.
+        self._status = (self._find_running() if self._was_interrupted else None) or self._retained.replay(
+            self._name, queue, span, replay_selection(params), replay_target(params), self._rate
+        )
+        self._was_interrupted = False
+        self._node, self._unreachable_since, self._has_started = self._status.node, None, True
+
+    def _find_running(self) -> Replay | None:
+        """Return the replay's status if a node is already running it."""
+        for node in self._cluster.snapshot().nodes:
+            try:
+                status = self._retained.replay_status(self._name, node.name)
+            except (NotFound, ClusterUnavailable):
+                # An unreachable node stops on its own when it is no longer polled.
+                continue
+            if status.state == "running":
+                return status
+        return None
+
+    def _totals(self) -> dict[str, int]:
+        status = self._status
+        if status is None:
+            return self._saved_counts
+        return {name: self._earlier_counts[name] + getattr(status, name) for name in COUNTER_NAMES}
+
+    def step(self) -> Step:
+        status, totals = self._status, self._totals()
+        at = self._position if status is None else status.cursor
+        cursor = {"at": at, "node": self._node, "before": self._earlier_counts, **totals}
+        first, end = self._params.span
+        note = _("%(done)s replayed, at position %(at)s of %(end)s") % {
+            "done": plurals.messages(totals["published"]),
+            "at": f"{at:,}",
+            "end": f"{end:,}",
+        }
+        if status is None or self._unreachable_since is not None:
+            note = _("waiting for %s, which is unreachable") % self._node
+        elif status.waiting:
+            note = _("waiting: %s") % status.waiting
+        return Step(cursor, at - first, end - first, 0, note)
+
+    def result(self) -> dict[str, Any]:
+        return {**self._totals(), "replay": self._name}
+
+    def stop(self) -> None:
+        """Cancel the replay on the node, which keeps its position for the next attempt."""
+        status = self._status
+        if self._node is None or status is None or status.state != "running":
+            return
+        try:
+            self._retained.replay_cancel(self._name, self._node)
+        except ClusterError:
+            # The node is down, or stops on its own after a minute without polls.
+            return
+
+
+def _destinations(cluster: Cluster, params: ReplayParameters) -> Destinations:
+    return Destinations(cluster, replay_target(params).vhost, params)
+
+
+def _loads(cluster: Cluster, target: ReplayTarget, sample: Sample, total_bytes: int) -> dict[str, Load]:
+    if target.queue is not None:
+        return {target.queue: Load(messages=sample.total, bytes=total_bytes, is_exact=True)}
+    by_key = sample if target.key is None else sample.with_key(target.key)
+    return loads_through(cluster, target.vhost, target.exchange or "", by_key)
+
+
+def _skips_only_tracking_entries(
+    cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
+) -> bool:
+    """Return whether RabbitMQ's offset tracking entries explain why fewer messages were replayed than planned.
+
+    Without a filter, the planned count is a number of stream offsets, which includes tracking entries. The other
+    possible cause, which this function rules out, is that retention removed messages before they were replayed.
+    """
+    if cluster.histories() is None or params.key or params.is_search:
+        return False
+    history = cluster.retained().page((params.vhost, params.name), first=0, at=None, count=1)
+    return bool(history.oldest <= params.span[0] + result["gone"])
+
+
+def replay_selection(params: ReplayParameters) -> Selection:
+    return Selection(
+        params.first,
+        params.end,
+        params.since,
+        params.until,
+        params.key or "",
+        params.headers or {},
+        params.search or "",
+    )
+
+
+def replay_target(params: ReplayParameters) -> ReplayTarget:
+    """Return the queue or exchange to replay into, which defaults to the source queue."""
+    vhost = params.to_vhost or params.vhost
+    target = ReplayTarget(vhost, allows_alteration=is_accepted("alteration", params))
+    if params.to_exchange is not None:
+        return replace(target, exchange=params.to_exchange, key=params.to_key)
+    return replace(target, queue=params.to_queue or params.name)
+
+
+def parse_headers(text: str) -> dict[str, str]:
+    """Parse lines of ``name=value``. Raises ``ValueError`` for any other line."""
+    headers = {}
+    for line in filter(None, (line.strip() for line in text.splitlines())):
+        name, equals, value = line.partition("=")
+        if not equals or not name.strip():
+            raise ValueError(_("a header filter must have the form name=value, not %s") % line[:80])
+        headers[name.strip()] = value.strip()
+    return headers
+
+
+def _replay_lines(matches: SelectionResult, params: ReplayParameters) -> tuple[str, ...]:
+    target = replay_target(params)
+    if target.queue is not None:
+        destination = (
+            _("the same queue")
+            if target.queue == params.name and target.vhost == params.vhost
+            else target.queue
+        )
+    else:
+        key = (
+            _("with their original routing keys")
+            if target.key is None
+            else _("with the routing key %s") % target.key
+        )
+        destination = _("exchange %(name)s %(key)s") % {"name": target.exchange or "(default)", "key": key}
+    values = {
+        "messages": plurals.messages(matches.count),
+        "size": size(matches.bytes),
+        "first": f"{matches.first:,}",
+        "last": f"{matches.end - 1:,}",
+        "destination": destination,
+    }
+    return (
+        _(
+            "%(messages)s (%(size)s of message bodies) at positions %(first)s to %(last)s will be "
+            "republished to %(destination)s."
+        )
+        % values,
+        _(
+            "Each message is confirmed by every queue that it reaches. Its x-replayed-from header "
+            "identifies the source."
+        ),
+        _("Messages that are already in the queue are not affected."),
+    )
+
+
+def _replay_warnings(params: ReplayParameters, consumers: int | None) -> tuple[str, ...]:
+    warnings = [_("Consumers will process these messages again. This cannot be undone.")]
+    target = replay_target(params)
+    if target.queue == params.name and target.vhost == params.vhost and consumers:
+        warnings.append(_("The queue has consumers, which will receive the messages immediately."))
+    return tuple(warnings)

@@ -1,0 +1,385 @@
+"""Runs and verifies the shovels of a move. ``move-queue`` and ``move-vhost`` differ only in their preparation."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any, Final
+
+from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import Endpoint
+from brokers.adapters.interfaces.topology import Overflow, Policy
+from brokers.adapters.types import Queue
+from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.inspection import Contents, alteration_risks
+from brokers.features.moves.planning import QueueClients, has_exchange, shovel_adapter
+from brokers.features.moves.shovels import (
+    DESTINATION_DELETED_MESSAGE,
+    MoveParameters,
+    MoveProgress,
+    MoveQueueParameters,
+    QueueShovel,
+    ShovelLink,
+    track_outage,
+)
+from brokers.framework.operations.base import Step
+from brokers.framework.operations.conservation import (
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    note_consumers,
+    preflight,
+)
+from brokers.framework.operations.risks import is_accepted, risk_refusal
+from brokers.utils import plurals
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import join_texts
+
+START_TIMEOUT_S: Final = 5.0
+"""Time that one poll spends on starting shovels. The next poll starts the remaining ones."""
+MAX_REPORTED_QUEUES: Final = 50
+"""Queues whose progress is stored with the operation."""
+
+
+def queue_names(params: MoveParameters) -> Sequence[str]:
+    """Return the names of the queues that a planned move covers."""
+    return [params.name] if isinstance(params, MoveQueueParameters) else params.names
+
+
+def find_queues(cluster: Cluster, vhost: str, names: Sequence[str]) -> list[Queue]:
+    """Return the queues in ``names`` that exist."""
+    if len(names) != 1:
+        wanted = {(vhost, name) for name in names}
+        return [queue for queue in cluster.snapshot().queues if queue.key in wanted]
+    try:
+        return [cluster.queue(vhost, names[0])]
+    except NotFound:
+        return []
+
+
+def lossy_publishers(link: ShovelLink) -> Sequence[Endpoint]:
+    return shovels.lossy_publishers(link.source_vhost) if (shovels := shovel_adapter(link.source)) else ()
+
+
+def describe_transfers(
+    link: ShovelLink,
+    params: MoveParameters,
+    pairs: Sequence[tuple[Queue, Queue]],
+    new_policies: Sequence[Policy] = (),
+    new_exchanges: Iterable[str] = (),
+) -> dict[str, Transfer]:
+    """Return the transfer for each pair of source and destination, by queue name.
+
+    ``new_policies`` and ``new_exchanges`` are those that the move has yet to create at the destination.
+    """
+    source_topology, target_topology, created = (
+        link.source.topology(),
+        link.target.topology(),
+        set(new_exchanges),
+    )
+    sources = source_topology.behaviors([source for source, _destination in pairs])
+    destinations = target_topology.behaviors([destination for _source, destination in pairs], new_policies)
+
+    @cache
+    def is_left_behind(exchange: str | None) -> bool:
+        if (
+            not exchange
+            or exchange in created
+            or not has_exchange(source_topology, link.source_vhost, exchange)
+        ):
+            return False
+        # Every virtual host has the predeclared exchanges, including one that the move has yet to create.
+        return not source_topology.exchange(link.source_vhost, exchange).predeclared and not has_exchange(
+            target_topology, link.target_vhost, exchange
+        )
+
+    transfers = {}
+    for source, destination in pairs:
+        behavior, contents = destinations[destination.key], params.contents_of(source.name)
+        is_full = destination.messages == behavior.settings.max_length
+        transfers[source.name] = Transfer(
+            destination,
+            behavior,
+            # An empty source can still receive messages, so the destination's settings matter for it too.
+            1 if source.messages == 0 and not is_full else source.messages,
+            # A shovel can stop after a number of messages but not of bytes, and later messages can have any size.
+            source.bytes if behavior.settings.rejects_publishes else None,
+            sources[source.key],
+            contents.known_priorities(sources[source.key]),
+            requeues_rejected=True,
+            retries_rejected=True,
+            lacks_dead_letter_exchange=is_left_behind(behavior.settings.dead_letter_exchange),
+        )
+    return transfers
+
+
+def free_capacity(transfer: Transfer) -> int | None:
+    """Return the number of messages that fit before ``max-length`` drops any, or None if it never does."""
+    settings = transfer.behavior.settings
+    if settings.overflow is not Overflow.DROP_HEAD or settings.max_length is None:
+        return None
+    return settings.max_length - (transfer.destination.messages or 0)
+
+
+class MoveRun:
+    """Keeps a shovel running for each source queue that has messages, until all of them are idle.
+
+    The risk of message loss is checked at every poll. A queue at risk stops moving, and the others continue.
+    """
+
+    def __init__(self, link: ShovelLink, params: MoveParameters, cursor: Mapping[str, Any]) -> None:
+        self._link, self._params = link, params
+        self._shovels = {
+            name: QueueShovel(link, name, "" if isinstance(params, MoveQueueParameters) else f"-{number}")
+            for number, name in enumerate(queue_names(params))
+        }
+        self._cursor = dict(cursor)
+        self._progress = MoveProgress(cursor)
+        self._failed: dict[str, str] = dict(cursor.get("failed", {}))
+        self._outages: dict[str, Sequence[float]] = dict(cursor.get("outages", {}))
+        self._baselines: dict[str, dict[str, Any]] = dict(cursor.get("baselines", {}))
+        self._limits: dict[str, int | None] = dict(cursor.get("limits", {}))
+        """The ``max-length`` of each destination at the time when its shovel was started."""
+        self._interrupted: set[str] = set(cursor.get("interrupted", ()))
+        """Queues whose shovel stopped with unacknowledged messages, which the next one transfers again."""
+        self._was_connected: set[str] = set()
+        self._previously_busy: set[str] = set(cursor.get("busy", ()))
+
+    def steps(self) -> Generator[Step, None, dict[str, Any]]:
+        """Poll the shovels until the move ends, yielding a checkpoint per poll. Return the final saved state."""
+        with self._link.source.batch(), self._link.target.batch():
+            while not self._progress.is_finished and not (
+                self._failed and len(self._failed) == len(self._shovels)
+            ):
+                started_at = time.monotonic()
+                step = self._poll()
+                self._cursor = dict(step.cursor)
+                yield step
+                move_shovels.wait_for_next_poll(started_at)
+        self._link.close()
+        return self._cursor
+
+    def _poll(self) -> Step:
+        link = self._link
+        started = link.started()
+        pairs = self._read_queues()
+        is_connected = self._check_connections(started)
+        # A pause removes the shovels between two runs.
+        self._interrupted |= {
+            name for name in self._previously_busy if self._shovels[name].name not in started
+        }
+        self._previously_busy = set()
+        # A count that is unknown is not zero.
+        unknown = sum(None in (source.messages, destination.messages) for source, destination in pairs)
+        pairs = [pair for pair in pairs if None not in (pair[0].messages, pair[1].messages)]
+        if unknown and len(self._shovels) == 1:
+            raise TemporarilyUnavailable(
+                _("the messages cannot be counted while the node of a queue is down")
+            )
+        transfers = self._check_risks(pairs, started)
+        sources = [source for source, _destination in pairs if source.name not in self._failed]
+        consumers = self._record_use(sources, transfers, started)
+        has_started = self._start_shovels(sources, transfers, started)
+        self._progress.observe(
+            left=unknown + sum(source.messages or 0 for source in sources),
+            consumers=consumers,
+            # The shovel's deliveries are counted whichever protocol or feature brought the messages.
+            activity=sum(sum(source.counts.values()) for source in sources),
+            has_shovels=has_started or bool(started),
+        )
+        busy = [source.name for source in sources if source.messages]
+        if self._progress.should_stop_shovels:
+            link.stop_shovels()
+        queue_clients = QueueClients.for_queues(sources, link.source, link.name)
+        state = {
+            "failed": dict(self._failed),
+            "outages": dict(self._outages),
+            "baselines": dict(self._baselines),
+            "limits": dict(self._limits),
+            "busy": busy,
+            "interrupted": sorted(self._interrupted),
+            "rows": _progress_rows(sources, queue_clients),
+        }
+        return self._progress.step({**self._cursor, **state}, queue_clients, is_connected=is_connected)
+
+    def _fail(self, name: str, reason: str) -> None:
+        self._shovels[name].close()
+        self._failed[name] = reason
+
+    def _read_queues(self) -> list[tuple[Queue, Queue]]:
+        """Return the source and the destination of each queue that is still moving."""
+        link, names = self._link, [name for name in self._shovels if name not in self._failed]
+        destinations = {queue.name: queue for queue in find_queues(link.target, link.target_vhost, names)}
+        pairs = []
+        for source in find_queues(link.source, link.source_vhost, names):
+            if source.name not in destinations:
+                self._fail(source.name, _(DESTINATION_DELETED_MESSAGE))
+                continue
+            # The destination is counted first, so that a message that moves in between is not counted twice.
+            destination = link.target.recount(destinations[source.name])
+            pairs.append((link.source.recount(source), destination))
+        return pairs
+
+    def _check_connections(self, started: frozenset[str]) -> bool:
+        """Fail the queues whose shovels cannot stay connected. Return whether all shovels are connected now."""
+        connected, now = self._link.connected(), time.time()
+        previous, self._outages = self._outages, {}
+        for name, shovel in self._shovels.items():
+            if name in self._failed or shovel.name not in started:
+                continue
+            if shovel.name in connected:
+                self._was_connected.add(name)
+            elif name in self._was_connected:
+                self._interrupted.add(name)
+            if current := track_outage(previous.get(name, []), now, connected=shovel.name in connected):
+                self._outages[name] = current
+                if current[0] > move_shovels.CONNECT_TIMEOUT_S:
+                    self._fail(name, self._link.describe_connection_failure())
+        return started <= connected
+
+    def _check_risks(
+        self, pairs: Sequence[tuple[Queue, Queue]], started: frozenset[str]
+    ) -> dict[str, Transfer]:
+        """Fail the queues that have a risk that was not accepted, and return the transfers."""
+        pairs = [
+            (
+                _lower_bound(source, has_shovel=self._shovels[source.name].name in started),
+                _lower_bound(destination, has_shovel=False),
+            )
+            for source, destination in pairs
+        ]
+        transfers = describe_transfers(self._link, self._params, pairs)
+        publishers = lossy_publishers(self._link)
+        for source, _destination in pairs:
+            name = source.name
+            alterations = alteration_risks(self._link.source, [source], {name: Contents()}, publishers)
+            reason = risk_refusal([*preflight(transfers[name]), *alterations], self._params)
+            if reason and name not in self._failed:
+                self._fail(name, reason)
+        return transfers
+
+    def _record_use(
+        self, sources: Sequence[Queue], transfers: Mapping[str, Transfer], started: frozenset[str]
+    ) -> int:
+        """Record the initial counts for the final loss check. Return the source queues' consumer count."""
+        total = 0
+        for source in sources:
+            name, transfer = source.name, transfers[source.name]
+            destination = transfer.destination
+            consumers = max(0, (source.consumers or 0) - (self._shovels[name].name in started))
+            total += consumers
+            baseline = self._baselines.get(name) or {
+                "backlog": source.ready or 0,
+                "acked": source.counts.get("acked", 0),
+                "destination": baseline_of(destination),
+            }
+            self._baselines[name] = {
+                **baseline,
+                "backlog": 0 if consumers else baseline["backlog"],
+                "destination": note_consumers(baseline["destination"], destination),
+            }
+        return total
+
+    def _start_shovels(
+        self, sources: Sequence[Queue], transfers: Mapping[str, Transfer], started: frozenset[str]
+    ) -> bool:
+        """Start the missing shovels of the sources that have messages. Return whether any was started."""
+        deadline, has_started = time.monotonic() + START_TIMEOUT_S, False
+        accepts_loss = is_accepted("loss", self._params)
+        for source in sources:
+            shovel, transfer = self._shovels[source.name], transfers[source.name]
+            # Publishers can fill the destination between two polls, so the shovel must stop on its own when full.
+            capacity = None if accepts_loss else free_capacity(transfer)
+            limit = transfer.behavior.settings.max_length
+            if shovel.name in started:
+                if capacity is not None and (capacity <= 0 or limit != self._limits.get(source.name, limit)):
+                    self._interrupted.add(source.name)
+                    # Its message count is out of date. The next poll starts it again if there is room.
+                    shovel.close()
+                continue
+            if not source.ready or time.monotonic() > deadline:
+                continue
+            self._limits[source.name] = limit
+            self._was_connected.discard(source.name)
+            if not started and not has_started:
+                self._link.open()
+            delivery_limit = transfer.source.settings.delivery_limit if transfer.source else None
+            try:
+                shovel.open(delivery_limit, capacity)
+            except TemporarilyUnavailable:
+                raise
+            except (NotFound, RequestRejected) as error:
+                self._fail(source.name, str(error))
+            else:
+                has_started = True
+        return has_started
+
+
+def _lower_bound(queue: Queue, *, has_shovel: bool) -> Queue:
+    """Return ``queue`` with its minimum possible counts, so that an unknown size does not stop the move."""
+    # A running shovel's unacknowledged messages may be in the destination already.
+    if has_shovel and queue.messages != queue.ready:
+        return replace(queue, messages=queue.ready or 0, bytes=0)
+    return replace(queue, bytes=queue.bytes or 0)
+
+
+def _progress_rows(sources: Iterable[Queue], queue_clients: QueueClients) -> list[list[object]]:
+    """Return the name, the backlog and the clients of the queues that are not idle, the largest first."""
+    rows: list[list[object]] = []
+    for queue in sorted(sources, key=lambda queue: -(queue.messages or 0)):
+        clients = [queue_clients.by_queue[queue.name]] if queue.name in queue_clients.by_queue else []
+        if queue.publish_rate:
+            clients.append(_("receiving messages"))
+        if queue.messages or clients:
+            rows.append([queue.name, queue.messages, join_texts("; ", clients)])
+    return rows[:MAX_REPORTED_QUEUES]
+
+
+def _moved_queues(cluster: Cluster, vhost: str, result: Mapping[str, Any]) -> dict[str, Queue]:
+    queues = cluster.recount_all(find_queues(cluster, vhost, list(result["baselines"])))
+    return {queue.name: queue for queue in queues}
+
+
+def count_arrivals(link: ShovelLink, params: MoveParameters, result: Mapping[str, Any]) -> Iterator[Tally]:
+    """Compare the growth of each destination with the number of messages that its shovel transferred."""
+    sources = _moved_queues(link.source, link.source_vhost, result)
+    destinations = _moved_queues(link.target, link.target_vhost, result)
+    before = link.source.topology().behaviors(list(sources.values()))
+    after = link.target.topology().behaviors(list(destinations.values()))
+    for name, destination in destinations.items():
+        baseline, source = result["baselines"][name], before.get((link.source_vhost, name))
+        # Other consumers add to the first counter, rejections and other publishers to the second.
+        transferred = min(
+            (sources[name].counts.get("acked", 0) if name in sources else 0) - baseline["acked"],
+            destination.counts.get("published", 0) - baseline["destination"]["counts"].get("published", 0),
+        )
+        is_upper_bound = False
+        # The counters are absent at first, and a leader change resets them.
+        if transferred <= 0:
+            transferred = 0 if name in result["failed"] else baseline["backlog"]
+            is_upper_bound = params.contents_of(name).has_expiration or bool(
+                source and source.ttl is not None
+            )
+        transfer = Transfer(destination, after[destination.key], transferred, source=source)
+        yield count_retained(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
+
+
+def find_leftovers(link: ShovelLink, result: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each queue that did not move completely."""
+    for name, reason in result["failed"].items():
+        yield _("%(queue)s was not moved completely. %(reason)s") % {"queue": name, "reason": reason}
+    destinations = _moved_queues(link.target, link.target_vhost, result)
+    for name, source in _moved_queues(link.source, link.source_vhost, result).items():
+        values = {"queue": name, "messages": plurals.messages(source.messages or 0)}
+        if name in result["failed"]:
+            continue
+        if name not in destinations:
+            yield _("The destination queue %(queue)s no longer exists.") % values
+        elif source.messages is None:
+            yield _("The messages in the source queue %(queue)s could not be counted.") % values
+        elif source.messages:
+            yield _("The source queue %(queue)s still holds %(messages)s. Run the move again.") % values

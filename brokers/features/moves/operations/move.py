@@ -1,0 +1,641 @@
+"""Operations that move queues to another cluster with RabbitMQ shovels, until the sources are idle."""
+
+from __future__ import annotations
+
+import secrets
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar, Final, TypeVar
+
+from brokers import models
+from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
+from brokers.adapters.definition_items import (
+    Item,
+    compare,
+    format_items,
+    items_of,
+    policies_in,
+    short_name,
+)
+from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import Definitions
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
+from brokers.adapters.interfaces.topology import RESERVED_PREFIX
+from brokers.adapters.listing import all_rows
+from brokers.adapters.types import Queue
+from brokers.features.moves.execution import (
+    MoveRun,
+    count_arrivals,
+    describe_transfers,
+    find_leftovers,
+    find_queues,
+    lossy_publishers,
+)
+from brokers.features.moves.inspection import (
+    alteration_risks,
+    describe_inspection,
+    inspect_queues,
+    unconvertible_notice,
+)
+from brokers.features.moves.planning import (
+    QueueClients,
+    TargetQueueSpec,
+    delivery_limit_warnings,
+    estimate_duration,
+    move_refusal,
+    planned_queue,
+    queue_limit_refusal,
+    target_queue_type,
+    with_known_counts,
+)
+from brokers.features.moves.shovels import (
+    IDLE_PERIOD_S,
+    QUEUE_TYPES,
+    MoveParameters,
+    MoveQueueParameters,
+    ShovelLink,
+    choose_shovel_cluster,
+    conflicting_move,
+)
+from brokers.framework.operations.base import (
+    Job,
+    Plan,
+    PreconditionFailed,
+    QueueOperation,
+    Step,
+    refuse_if,
+)
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.risks import Risk
+from brokers.utils import plurals
+from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
+
+AnyMove = TypeVar("AnyMove", bound=MoveParameters)
+
+
+class Move(MessageTransfer[AnyMove]):
+    """Base class of the operations that move a queue or a virtual host."""
+
+    unit = ""
+    runs_on_cluster = True
+    verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
+
+    def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
+        ShovelLink.from_params(cluster, job.params).close()
+
+    def tallies(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[Tally]:
+        return count_arrivals(ShovelLink.from_params(cluster, params), params, result)
+
+    def other_problems(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[str]:
+        return find_leftovers(ShovelLink.from_params(cluster, params), result)
+
+
+def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.Cluster:
+    for other in row.other_operable_clusters():
+        if other.slug == params.to_cluster:
+            return other
+    raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
+
+
+def _plan_values(row: models.Cluster, link: ShovelLink, messages: int) -> dict[str, Any]:
+    """Return the placeholder values for the plan sentences that queue moves and virtual host moves share."""
+    return {
+        "cluster": link.target_name,
+        "messages": plurals.messages(messages),
+        "time": estimate_duration(messages),
+        "shovel_cluster": link.target_name if link.runs_in_destination else row.name,
+        "other": row.name if link.runs_in_destination else link.target_name,
+        "addresses": ", ".join(link.addresses()),
+        "idle_seconds": IDLE_PERIOD_S,
+    }
+
+
+def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
+    if not result.get("interrupted"):
+        return summary
+    text = _(
+        "The transfer of %(queues)s was interrupted, which can duplicate up to %(count)s messages each time."
+    )
+    return join_texts(
+        " ", (summary, text % {"queues": format_names(result["interrupted"]), "count": PREFETCH})
+    )
+
+
+def _with_inspection(
+    plan: Plan[AnyMove], row: models.Cluster, link: ShovelLink, queues: Sequence[Queue]
+) -> Plan[AnyMove]:
+    """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
+    contents = inspect_queues(link.source, queues)
+    refuse_if(unconvertible_notice(contents))
+    lines = [
+        _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
+        % PREFETCH,
+        *describe_inspection(link.source, contents),
+    ]
+    risks = list(alteration_risks(link.source, queues, contents, lossy_publishers(link)))
+    if row.kind == models.Cluster.Kind.RABBITMQ:
+        lines.append(
+            _(
+                "The shovel uses AMQP 0-9-1. Messages that were published with AMQP 1.0 or MQTT 5 lose the "
+                "properties that AMQP 0-9-1 lacks, and not all such messages can be recognized."
+            )
+        )
+        if names := [name for name, entry in contents.items() if entry.has_unread_backlog]:
+            text = _(
+                "%s: the messages cannot all be inspected safely, and any that were published with AMQP 1.0 or "
+                "MQTT 5 would lose properties. Accept this risk if all publishers use AMQP 0-9-1."
+            )
+            risks.append(Risk("alteration", text % format_names(names)))
+    return replace(
+        plan,
+        lines=(*plan.lines, *lines),
+        params=plan.params.replace(contents=contents),
+        risks=tuple(risks),
+    )
+
+
+def _planned_sources(link: ShovelLink, params: MoveParameters, names: Sequence[str]) -> list[Queue]:
+    """Return the source queues with exact counts, and with exact sizes if the plan inspected all messages."""
+    sources = []
+    for queue in link.source.recount_all(find_queues(link.source, link.source_vhost, names)):
+        contents = params.contents_of(queue.name)
+        is_exact = contents.is_complete and contents.inspected >= (queue.messages or 0)
+        sources.append(
+            replace(queue, messages=contents.inspected, bytes=contents.bytes) if is_exact else queue
+        )
+    return sources
+
+
+class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
+    """Moves one queue to another cluster.
+
+    The plan sets ``move``, the ID in the names of all temporary resources, and ``runs_in_destination``,
+    which is true if the shovel runs in the destination cluster.
+    """
+
+    name: ClassVar[str] = "move-queue"
+    title = gettext_lazy("Move to another cluster")
+    access = Access(reads=(SELECTED_QUEUES,), writes=(CLUSTER,))
+    success_message = gettext_noop("Moved %(to)s to %(cluster)s.")
+    parameter_model = MoveQueueParameters
+
+    def extra_access(self, row: models.Cluster, params: MoveQueueParameters) -> Iterator[Access]:
+        # The move creates the queue's bindings and dead-letter settings in the target, as ``Bind`` would.
+        target = (Resource(cluster=params.to_cluster),)
+        yield Access(reads=target, writes=target)
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: MoveQueueParameters
+    ) -> Plan[MoveQueueParameters]:
+        resolved = params.replace(
+            to_vhost=params.to_vhost or params.vhost, move=params.move or secrets.token_hex(6)
+        )
+        other = _destination_cluster(row, params)
+        target_cluster = other.adapter()
+        [queue] = with_known_counts(cluster, [cluster.queue(params.vhost, params.name)])
+        refuse_if(move_refusal(queue))
+        refuse_if(
+            conflicting_move(row, queue.vhost, queue.name)
+            or conflicting_move(other, resolved.to_vhost, queue.name)
+        )
+        resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
+        if resolved.to_vhost not in [vhost.name for vhost in target_cluster.administration().vhosts()]:
+            reason = _("%(cluster)s has no virtual host %(vhost)s. Create it first.")
+            raise PreconditionFailed(reason % {"cluster": other.name, "vhost": resolved.to_vhost})
+        spec = TargetQueueSpec.for_queue(
+            queue, cluster.topology(), target_cluster, resolved.to_vhost, resolved.type
+        )
+        link = ShovelLink(cluster, other, resolved)
+        refuse_if(queue_limit_refusal(target_cluster, resolved.to_vhost, int(spec.existing is None)))
+        [queue] = cluster.recount_all([queue])
+        values = _plan_values(row, link, queue.messages or 0)
+        lines = [
+            *spec.lines(other.name),
+            _("%(messages)s will be moved in about %(time)s, followed by any that are published meanwhile.")
+            % values,
+            _(
+                "A shovel in %(shovel_cluster)s will connect to %(other)s at %(addresses)s, as a temporary user "
+                "that has no other permissions."
+            )
+            % values,
+            *(_("The queue is %s.") % item for item in QueueClients.for_queues([queue], cluster).describe()),
+            _(
+                "To preserve message order, switch consumers to %(cluster)s first, and publishers once the "
+                "source is empty. The move finishes when the source queue has been empty and unused for "
+                "%(idle_seconds)d s."
+            )
+            % values,
+            _("The empty source queue is kept. To move back, run the same operation from the destination."),
+        ]
+        basis = {"queue": sorted(spec.arguments), "there": spec.existing is not None}
+        warnings = tuple(spec.warnings(queue, target_cluster.topology()))
+        return _with_inspection(Plan(tuple(lines), warnings, basis, resolved), row, link, [queue])
+
+    def transfers(
+        self, row: models.Cluster, cluster: Cluster, params: MoveQueueParameters
+    ) -> Iterable[Transfer]:
+        link = ShovelLink.from_params(cluster, params)
+        for source in _planned_sources(link, params, [params.name]):
+            spec = TargetQueueSpec.for_queue(
+                source, cluster.topology(), link.target, link.target_vhost, params.type
+            )
+            existing = link.target.recount_all([spec.existing] if spec.existing else [])
+            pair = source, next(iter(existing), spec.destination)
+            exchanges = [exchange.name for exchange in spec.exchanges]
+            yield from describe_transfers(link, params, [pair], new_exchanges=exchanges).values()
+
+    def steps(self, cluster: Cluster, job: Job[MoveQueueParameters]) -> Generator[Step, None, dict[str, Any]]:
+        name, link = job.params.name, ShovelLink.from_params(cluster, job.params)
+        if not job.cursor:
+            queue = cluster.queue(link.source_vhost, name)
+            spec = TargetQueueSpec.for_queue(
+                queue, cluster.topology(), link.target, link.target_vhost, job.params.type
+            )
+            spec.declare(link.target.topology())
+        cursor = yield from MoveRun(link, job.params, job.cursor).steps()
+        refuse_if(cursor["failed"].get(name, ""))
+        return {
+            "to": queue_name(link.target_vhost, name),
+            "cluster": link.target_name,
+            "failed": {},
+            "baselines": cursor["baselines"],
+            "interrupted": cursor["interrupted"],
+        }
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: cursor.get(name) for name in ("left", "interrupted")}
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _with_duplicates_notice(super().summary(result), result)
+
+
+MAX_MOVED_QUEUES: Final = 1000
+"""Max queues per move, because each needs its own shovel."""
+COPIED_PARAMETER_COMPONENTS: Final = frozenset({"operator_policy", "vhost-limits"})
+"""Runtime parameters that are copied. Shovels and federation upstreams are not, as they would run twice."""
+
+
+class MoveVHost(Move[MoveParameters]):
+    """Moves a virtual host's definitions and messages to another cluster.
+
+    The plan sets ``names``, the queues to move, and the parameters that ``ShovelLink`` needs.
+    """
+
+    name: ClassVar[str] = "move-vhost"
+    title = gettext_lazy("Move a virtual host to another cluster")
+    access = Access(reads=(CLUSTER,), administers=(CLUSTER,))
+    parameter_model = MoveParameters
+    target_template = "{vhost}"
+
+    def extra_access(self, row: models.Cluster, params: MoveParameters) -> Iterator[Access]:
+        yield Access(administers=(Resource(cluster=params.to_cluster),))
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Plan[MoveParameters]:
+        vhost = params.vhost
+        resolved = params.replace(to_vhost=vhost, move=secrets.token_hex(6))
+        other = _destination_cluster(row, params)
+        refuse_if(conflicting_move(row, vhost) or conflicting_move(other, vhost))
+        if vhost not in [item.name for item in cluster.administration().vhosts()]:
+            raise NotFound(_("Virtual host %s does not exist.") % vhost)
+        resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
+        link = ShovelLink(cluster, other, resolved)
+        queues = _queues(cluster, vhost)
+        moving = [queue for queue in queues if not move_refusal(queue)]
+        if len(moving) > MAX_MOVED_QUEUES:
+            reason = _(
+                "The virtual host has %(count)s queues, but at most %(maximum)s can be moved at once. Move "
+                "the largest queues individually first."
+            )
+            raise PreconditionFailed(
+                reason % {"count": f"{len(moving):,}", "maximum": f"{MAX_MOVED_QUEUES:,}"}
+            )
+        resolved = resolved.replace(names=sorted(queue.name for queue in moving))
+        exported = vhost_definitions(cluster, vhost, link.target, resolved.type)
+        content = link.target.content()
+        present, adapted = content.definitions()[1], content.adapt_definitions(exported)
+        missing, different = compare(items_of(adapted), present)
+        to_rabbitmq = other.kind == models.Cluster.Kind.RABBITMQ
+        refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
+        moving = cluster.recount_all(moving)
+        values = _plan_values(row, link, sum(queue.messages or 0 for queue in moving))
+        values |= {"missing": format_items(missing), "queues": plurals.queues(len(moving))}
+        lines = [
+            _("These definitions will be created in %(cluster)s first: %(missing)s.") % values
+            if values["missing"]
+            else _("All definitions already exist at the destination.") % values,
+            _(
+                "Then %(queues)s with %(messages)s will be moved in parallel, in about %(time)s, followed "
+                "by any messages published meanwhile."
+            )
+            % values,
+            _(
+                "Shovels in %(shovel_cluster)s will connect to %(other)s at %(addresses)s, as a temporary user "
+                "that has no other permissions."
+            )
+            % values,
+            *(
+                _("The virtual host is %s.") % item
+                for item in QueueClients.for_queues(moving, cluster).describe()
+            ),
+            _(
+                "To preserve message order, switch consumers to %(cluster)s first, and publishers once the "
+                "source is empty. The move finishes when the source queues have been empty and unused for "
+                "%(idle_seconds)d s."
+            )
+            % values,
+            _(
+                "The source definitions and empty queues are kept. To move back, run the same "
+                "operation from the destination."
+            ),
+        ]
+        warnings = [
+            *_unmovable_warnings(queues),
+            *_conflict_warnings(different, other.name),
+            *(_queue_type_warnings(moving, exported, present) if to_rabbitmq else ()),
+            *(_ignored_policy_warnings(moving, adapted) if to_rabbitmq else ()),
+            *(_mirroring_warnings(moving, exported, adapted) if not resolved.type else ()),
+        ]
+        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved)
+        return _with_inspection(plan, row, link, moving)
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Iterable[Transfer]:
+        link = ShovelLink.from_params(cluster, params)
+        content, topology = link.target.content(), link.target.topology()
+        definitions = content.adapt_definitions(
+            vhost_definitions(cluster, link.source_vhost, link.target, params.type)
+        )
+        # The import keeps a policy that already exists at the destination.
+        existing_policies = {
+            (policy.name, policy.operator)
+            for policy in topology.policies()
+            if policy.vhost == link.target_vhost
+        }
+        policies = [
+            policy
+            for policy in policies_in(items_of(definitions, "policies", "parameters"))
+            if (policy.name, policy.operator) not in existing_policies
+        ]
+        existing = [queue for queue in _queues(link.target, link.target_vhost) if not queue.exclusive]
+        existing = link.target.recount_all(existing)
+        destinations = {
+            entry["name"]: planned_queue(
+                link.target_vhost, entry["name"], entry["arguments"], is_durable=entry.get("durable", True)
+            )
+            for entry in definitions["queues"]
+        } | {queue.name: queue for queue in existing}
+        pairs = [
+            (source, destinations[source.name])
+            for source in _planned_sources(link, params, params.names)
+            if source.name in destinations
+        ]
+        exchanges = [entry["name"] for entry in definitions["exchanges"]]
+        yield from describe_transfers(link, params, pairs, policies, exchanges).values()
+        # The new policies also apply to the messages that are already at the destination.
+        before, after = topology.behaviors(existing), topology.behaviors(existing, policies)
+        for queue in existing:
+            if before[queue.key] != after[queue.key]:
+                emptied = replace(queue, messages=0, bytes=0)
+                yield Transfer(emptied, after[queue.key], queue.messages, queue.bytes, before[queue.key])
+
+    def steps(self, cluster: Cluster, job: Job[MoveParameters]) -> Generator[Step, None, dict[str, Any]]:
+        link = ShovelLink.from_params(cluster, job.params)
+        cursor = {"queues": len(job.params.names), **job.cursor}
+        if "conflicts" not in cursor:
+            exported = vhost_definitions(cluster, link.source_vhost, link.target, job.params.type)
+            cursor["conflicts"] = list(map(str, link.target.content().import_definitions(exported)))
+            # Without all of its definitions, the destination could route or dead-letter messages differently.
+            if cursor["conflicts"]:
+                text = _("No message was moved, because the destination rejected these definitions: %s")
+                raise RequestRejected(text % "; ".join(cursor["conflicts"]))
+            queues = find_queues(cluster, link.source_vhost, job.params.names)
+            cursor["max_backlog"] = sum(queue.messages or 0 for queue in queues)
+            yield Step(dict(cursor), note=_("imported the definitions"))
+        cursor = yield from MoveRun(link, job.params, cursor).steps()
+        return {**self.partial_result(cursor), "cluster": link.target_name, "baselines": cursor["baselines"]}
+
+    def other_problems(
+        self, cluster: Cluster, params: MoveParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        link = ShovelLink.from_params(cluster, params)
+        yield from super().other_problems(cluster, params, result)
+        for definition in _missing_definitions(link, params):
+            yield _("Missing at the destination: %s.") % definition
+        for queue in _queues(cluster, link.source_vhost):
+            if queue.name not in params.names and queue.messages and not move_refusal(queue):
+                yield (
+                    _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name
+                )
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the number of planned queues, the remaining messages and the failures."""
+        return {name: cursor.get(name) for name in ("queues", "left", "failed", "conflicts", "interrupted")}
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        moved = plurals.queues(result["queues"] - len(result.get("failed") or ()))
+        text = _("%(queues)s moved to %(cluster)s.") % {"queues": moved, "cluster": result["cluster"]}
+        return _with_duplicates_notice(text, result)
+
+
+def _missing_definitions(link: ShovelLink, params: MoveParameters) -> list[str]:
+    """Read the definitions of the destination back, and return all those of the source that it lacks."""
+    content = link.target.content()
+    wanted = content.adapt_definitions(
+        vhost_definitions(link.source, link.source_vhost, link.target, params.type)
+    )
+    missing = set(_durable_items(wanted)).difference(_durable_items(content.definitions()[1]))
+    return [
+        f"{name} ({section})"
+        for section, name in sorted((item.section, short_name(item)) for item in missing)
+    ]
+
+
+def _durable_items(definitions: Definitions) -> list[Item]:
+    """Return the items except auto-delete and non-durable queues and exchanges, and their bindings."""
+    declared = items_of(definitions, "queues", "exchanges")
+    transient = {item for item in declared if item["auto_delete"] or not item["durable"]}
+    return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]
+
+
+def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, type_: str) -> Definitions:
+    """Return a virtual host's definitions, adapted to the target cluster, with the users that can access it."""
+    queues = _queues(cluster, vhost)
+    if (
+        target_cluster.histories() is None and (histories := cluster.histories()) is not None
+    ):  # the target retains history natively
+        history_streams = {
+            histories.stream_name(key) for key in histories.limits_by_queue() if key[0] == vhost
+        }
+        queues = [queue for queue in queues if queue.name not in history_streams]
+    definitions = without_move_objects(
+        _with_transient(cluster, vhost, [queue for queue in queues if not move_refusal(queue)])
+    )
+    types = {queue.name: target_queue_type(queue, type_) for queue in queues}
+    in_vhost = {
+        section: [row for row in rows if row.get("vhost") == vhost] for section, rows in definitions.items()
+    }
+    users = {row["user"] for row in (*in_vhost["permissions"], *in_vhost["topic_permissions"])}
+    [row] = [row for row in definitions["vhosts"] if row["name"] == vhost]
+    if type_ == "quorum":  # so that clients can keep declaring queues without a type
+        row = {**row, "metadata": {**row.get("metadata", {}), "default_queue_type": type_}}
+        row.pop("default_queue_type", None)  # It would take precedence over the metadata.
+    return {
+        **in_vhost,
+        "vhosts": [row],
+        "users": [row for row in definitions["users"] if row["name"] in users],
+        "parameters": [
+            row for row in in_vhost["parameters"] if row["component"] in COPIED_PARAMETER_COMPONENTS
+        ],
+        "queues": [
+            {
+                **row,
+                "arguments": target_cluster.topology().adapt_arguments(types[row["name"]], row["arguments"]),
+            }
+            for row in in_vhost["queues"]
+            if row["name"] in types
+        ],
+        "bindings": [
+            row
+            for row in in_vhost["bindings"]
+            if row["destination_type"] == "exchange" or row["destination"] in types
+        ],
+    }
+
+
+def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> Definitions:
+    """Return a cluster's definitions plus the transient ones that the ``moving`` queues need.
+
+    The embedded cluster exports only durable definitions.
+    """
+    definitions, topology = cluster.content().definitions()[1], cluster.topology()
+    defined = {
+        kind: {row["name"] for row in definitions[f"{kind}s"] if row["vhost"] == vhost}
+        for kind in ("queue", "exchange")
+    }
+
+    def is_undefined(kind: str, name: str) -> bool:
+        return name not in defined[kind] and not name.startswith((RESERVED_PREFIX, MOVE_PREFIX))
+
+    names = {queue.name for queue in moving}
+    queues = [queue for queue in moving if not queue.durable and is_undefined("queue", queue.name)]
+    bindings = [
+        item
+        for item in all_rows(lambda query: topology.bindings(vhost, query=query))
+        if (item.kind == "exchange" or item.destination in names)
+        and (is_undefined("exchange", item.source) or is_undefined(item.kind, item.destination))
+    ]
+    exchange_names = {item.source for item in bindings} | {
+        item.destination for item in bindings if item.kind == "exchange"
+    }
+    exchanges = [
+        topology.exchange(vhost, name) for name in sorted(exchange_names) if is_undefined("exchange", name)
+    ]
+    declared = ("vhost", "name", "durable", "auto_delete", "arguments")
+    bound = ("vhost", "source", "destination", "routing_key", "arguments")
+    transient = {
+        "queues": [_row(item, *declared) for item in queues],
+        "exchanges": [_row(item, *declared, "type", "internal") for item in exchanges],
+        "bindings": [{**_row(item, *bound), "destination_type": item.kind} for item in bindings],
+    }
+    return {section: [*rows, *transient.get(section, ())] for section, rows in definitions.items()}
+
+
+def _row(record: object, *fields: str) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in fields}
+
+
+def progress_table_rows(cursor: Mapping[str, Any]) -> list[tuple[str, int | None, str]]:
+    """Return the failed queues with their errors, then the non-empty or used queues with their clients."""
+    failed = [(name, None, reason) for name, reason in cursor.get("failed", {}).items()]
+    return [*failed, *((name, left, users) for name, left, users in cursor.get("rows", ()))]
+
+
+def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
+    """Return the queues of a virtual host, excluding the console's own."""
+    queues = cluster.snapshot().application_queues
+    return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
+
+
+def _unmovable_warnings(queues: Iterable[Queue]) -> Iterator[str]:
+    """Yield warnings about the queues that cannot be moved, grouped by reason."""
+    names_by_reason: dict[str, list[str]] = defaultdict(list)
+    for queue in queues:
+        if reason := move_refusal(queue):
+            names_by_reason[reason].append(queue.name)
+    for reason, names in names_by_reason.items():
+        yield _("The messages in %(names)s will not be moved. %(reason)s") % {
+            "names": format_names(names),
+            "reason": reason,
+        }
+
+
+def _conflict_warnings(different: Iterable[Item], cluster: str) -> Iterator[str]:
+    if conflicts := format_items(different):
+        values = {"cluster": cluster, "names": conflicts}
+        yield (
+            _(
+                "These definitions already exist in %(cluster)s with different settings and will "
+                "not be changed: %(names)s."
+            )
+            % values
+        )
+
+
+def _mirroring_warnings(
+    queues: Iterable[Queue], exported: Definitions, adapted: Definitions
+) -> Iterator[str]:
+    """Warn about mirrored queues whose mirroring policy the destination does not support."""
+    dropped_policies = {row["name"] for row in exported["policies"] if "ha-mode" in row["definition"]}
+    dropped_policies -= {row["name"] for row in adapted["policies"] if "ha-mode" in row["definition"]}
+    if names := [
+        queue.name for queue in queues if queue.type == "classic" and queue.policy in dropped_policies
+    ]:
+        yield _(
+            "The destination does not mirror classic queues, so %s would be on a single node. Choose the "
+            "quorum type."
+        ) % format_names(names)
+
+
+def _ignored_policy_warnings(queues: Iterable[Queue], adapted: Definitions) -> Iterator[str]:
+    """Warn about queues whose whole policy RabbitMQ would ignore, including dead-lettering and limits."""
+    policies = {row["name"]: row["definition"] for row in adapted["policies"]}
+    types = {row["name"]: row["arguments"].get("x-queue-type") for row in adapted["queues"]}
+    names_by_conflict: dict[tuple[str | None, str], list[str]] = defaultdict(list)
+    for queue in queues:
+        unsupported_keys = UNSUPPORTED_KEYS.get(types.get(queue.name, ""), frozenset())
+        if unsupported := unsupported_keys.intersection(policies.get(queue.policy, ())):
+            names_by_conflict[queue.policy, min(unsupported)].append(queue.name)
+    for (policy, setting), names in names_by_conflict.items():
+        yield _(
+            "Policy %(policy)s will not apply to %(names)s at the destination, because their queue type "
+            "does not support %(setting)s. Remove that key from the policy first."
+        ) % {"policy": policy, "names": format_names(names), "setting": setting}
+
+
+def _queue_type_warnings(
+    queues: Sequence[Queue], exported: Definitions, present: Definitions
+) -> Iterator[str]:
+    """Warn about queues declared without a type, for which RabbitMQ assumes the virtual host's default."""
+    [vhost] = exported["vhosts"]
+    defaults = {row["name"]: row.get("metadata", {}).get("default_queue_type") for row in present["vhosts"]}
+    # Releases that report no default queue type ignore one in an import.
+    new = vhost.get("metadata", {}).get("default_queue_type") if any(defaults.values()) else None
+    default = defaults.get(vhost["name"], new)
+    types = {row["name"]: row["arguments"].get("x-queue-type") for row in exported["queues"]}
+    for type_ in QUEUE_TYPES:
+        names = [
+            queue.name
+            for queue in queues
+            if types.get(queue.name) == type_ and "x-queue-type" not in queue.arguments
+        ]
+        if names and type_ != (default if default in QUEUE_TYPES else "classic"):
+            yield _(
+                "Clients that declare %(names)s at the destination must set x-queue-type=%(type)s, or "
+                "RabbitMQ will refuse the declaration (406)."
+            ) % {"names": format_names(names), "type": type_}
+    yield from delivery_limit_warnings(queues, types)

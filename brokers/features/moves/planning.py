@@ -1,0 +1,344 @@
+"""Planning for queue moves: the definitions that a queue needs at the destination, and its current clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, Self
+
+from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.interfaces.clients import Clients, Connection, Consumer
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, Shovels, client_name
+from brokers.adapters.interfaces.topology import (
+    RESERVED_PREFIX,
+    Arguments,
+    Binding,
+    DestinationKind,
+    Exchange,
+    Topology,
+)
+from brokers.adapters.listing import ALL, Query
+from brokers.adapters.types import Queue
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.utils.formatting import duration
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, ngettext
+from brokers.utils.translatable import gettext as _
+
+SHOVEL_MESSAGES_PER_S: Final = 2500
+"""Approximate throughput of one shovel."""
+
+
+@dataclass(frozen=True, slots=True)
+class TargetQueueSpec:
+    """A queue as it will be declared in the destination cluster, with its exchanges and bindings."""
+
+    vhost: str
+    name: str
+    durable: bool
+    arguments: Arguments
+    dropped_arguments: tuple[str, ...]
+    """Source arguments that the destination's queue type does not support."""
+    exchanges: tuple[Exchange, ...]
+    """Exchanges that are missing at the destination."""
+    bindings: tuple[Binding, ...]
+    existing: Queue | None
+    """The destination queue of the same name, if there is one. It is not modified."""
+
+    @classmethod
+    def for_queue(
+        cls, queue: Queue, source_topology: Topology, target_cluster: Cluster, vhost: str, type_: str
+    ) -> Self:
+        """Return the spec for ``queue`` in ``vhost`` of ``target_cluster``. Raises ``ClusterError``."""
+        topology = target_cluster.topology()
+        bindings = [replace(binding, vhost=vhost) for binding in _incoming_bindings(queue, source_topology)]
+        sources = dict.fromkeys(binding.source for binding in bindings)
+        missing = [
+            source_topology.exchange(queue.vhost, name)
+            for name in sources
+            if not has_exchange(topology, vhost, name)
+        ]
+        arguments = topology.adapt_arguments(target_queue_type(queue, type_), queue.arguments)
+        try:
+            existing = target_cluster.queue(vhost, queue.name)
+        except NotFound:
+            existing = None
+        return cls(
+            vhost,
+            queue.name,
+            queue.durable,
+            arguments,
+            tuple(name for name in queue.arguments if name not in arguments),
+            tuple(missing),
+            tuple(bindings),
+            existing,
+        )
+
+    @property
+    def destination(self) -> Queue:
+        """The existing queue, or else the queue that ``declare`` creates."""
+        return self.existing or planned_queue(self.vhost, self.name, self.arguments, is_durable=self.durable)
+
+    def declare(self, topology: Topology) -> None:
+        """Declare the missing exchanges, queue and bindings. Raises ``ClusterError``."""
+        for exchange in self.exchanges:
+            topology.declare_exchange(replace(exchange, vhost=self.vhost))
+        if self.existing is None:
+            topology.declare_queue(self.vhost, self.name, durable=self.durable, arguments=self.arguments)
+        for binding in self.bindings:
+            topology.bind(binding)
+
+    def lines(self, cluster: str) -> Iterator[str]:
+        """Yield the plan lines for the destination ``cluster``."""
+        values = {"queue": queue_name(self.vhost, self.name), "cluster": cluster}
+        if self.existing is not None:
+            yield (
+                _(
+                    "Queue %(queue)s already exists in %(cluster)s and will not be changed. Moved messages "
+                    "are added after its current messages."
+                )
+                % values
+            )
+        elif self.arguments:
+            values["arguments"] = ", ".join(f"{name}={value}" for name, value in self.arguments.items())
+            yield _("Queue %(queue)s will be declared in %(cluster)s with %(arguments)s.") % values
+        else:
+            yield _("Queue %(queue)s will be declared in %(cluster)s.") % values
+        if self.bindings:
+            yield format_plural(
+                "%(count)s binding will be created at the destination.",
+                "%(count)s bindings will be created at the destination.",
+                len(self.bindings),
+            )
+        if self.exchanges:
+            yield _("Missing exchanges will also be declared: %s.") % format_names(
+                [item.name for item in self.exchanges]
+            )
+
+    def warnings(self, queue: Queue, target_topology: Topology) -> Iterator[str]:
+        """Yield warnings about dropped settings and changes that affect clients. Raises ``ClusterError``."""
+        if self.existing is None:
+            if self.dropped_arguments:
+                yield _(
+                    "These arguments are not supported at the destination and will be dropped: %s."
+                ) % ", ".join(self.dropped_arguments)
+            type_ = self.arguments.get("x-queue-type")
+            if type_ == "quorum" != queue.arguments.get("x-queue-type"):
+                yield _(
+                    "Clients that declare this queue at the destination must set x-queue-type=quorum, or "
+                    "RabbitMQ will refuse the declaration (406). If you cannot change them, choose "
+                    "classic."
+                )
+            yield from delivery_limit_warnings([queue], {queue.name: type_})
+            if type_ == "classic" and queue.replicated:
+                yield _(
+                    "A RabbitMQ classic queue lives on a single node and is unavailable while that "
+                    "node is down."
+                )
+        policies = {policy.name for policy in target_topology.policies(self.vhost)}
+        if missing := [
+            name for name in (queue.policy, queue.operator_policy) if name and name not in policies
+        ]:
+            yield _(
+                "Policies are not moved. This queue uses a policy that does not exist at the destination: %s."
+            ) % ", ".join(missing)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueClients:
+    """The clients that currently use a set of queues, by connection name and address."""
+
+    consumers: tuple[str, ...] = ()
+    by_queue: Mapping[str, str] = field(default_factory=dict)
+    """The consumers of each queue."""
+    publishers: tuple[str, ...] = ()
+    """The active publishers to the queues, or to their virtual host if the queue cannot be determined."""
+
+    @classmethod
+    def for_queues(cls, queues: Sequence[Queue], cluster: Cluster, shovel_prefix: str = "") -> Self:
+        """Return the clients of ``queues``, which share a virtual host. Raises ``ClusterError``.
+
+        Shovels whose names start with ``shovel_prefix`` are excluded.
+        """
+        consumed = {queue.name for queue in queues if queue.consumers}
+        has_publishers = any(queue.publish_rate for queue in queues)
+        if not consumed and not has_publishers:
+            return cls()
+        clients, vhost_query = cluster.clients(), replace(ALL, vhost=queues[0].vhost)
+        queue_filter = queues[0].name if len(queues) == 1 else ""
+        consumers = [
+            item
+            for item in (clients.consumers(replace(vhost_query, queue=queue_filter)).rows if consumed else ())
+            if item.queue in consumed
+            and not (shovel_prefix and item.name.startswith(client_name(shovel_prefix)))
+        ]
+        publishers = (
+            _publishing_connections(clients, replace(vhost_query, queue=queue_filter))
+            if has_publishers
+            else []
+        )
+        return cls(
+            _client_labels(consumers),
+            {
+                queue: format_names(_client_labels(item for item in consumers if item.queue == queue))
+                for queue in {item.queue for item in consumers}
+            },
+            _client_labels(publishers),
+        )
+
+    def describe(self) -> Iterator[str]:
+        """Yield a short phrase each for the consumers and the publishers."""
+        if self.consumers:
+            yield _("consumed by %s") % format_names(self.consumers)
+        if self.publishers:
+            text = ngettext(
+                "still receiving messages from %s",
+                "still receiving messages from one of %s",
+                len(self.publishers),
+            )
+            yield text % format_names(self.publishers)
+
+
+def with_known_counts(cluster: Cluster, queues: Iterable[Queue]) -> list[Queue]:
+    """Return ``queues``, with current counts for those that are too new to have statistics."""
+    with cluster.batch():
+        return [cluster.recount(queue) if queue.led and queue.lacks_statistics else queue for queue in queues]
+
+
+def move_refusal(queue: Queue) -> str:
+    """Return the reason why a queue from ``with_known_counts`` cannot be moved, or ``""``."""
+    if queue.is_internal:
+        return _("The console uses this queue for its own tasks.")
+    if queue.type == "stream":
+        return _(
+            "A stream retains consumed messages, so it would never become empty. Read it again from the "
+            "destination instead."
+        )
+    if queue.exclusive or queue.auto_delete:
+        return _(
+            "Exclusive and auto-delete queues are deleted with their clients, which declare new ones when "
+            "they reconnect."
+        )
+    if queue.name.startswith(RESERVED_PREFIX):
+        return _("This queue is server-named, so no queue with the same name can be declared.")
+    if not queue.led or queue.messages is None:
+        return _("The queue has no leader, so its messages cannot be consumed.")
+    if queue.is_paused or queue.is_breaker_open:
+        return _("The queue is paused or its circuit breaker is open. Resume its deliveries first.")
+    return ""
+
+
+def delivery_limit_warnings(queues: Iterable[Queue], types: Mapping[str, object]) -> Iterator[str]:
+    """Warn about queues that gain the default delivery limit. ``types`` has the new types by queue name."""
+    names = [
+        queue.name
+        for queue in queues
+        if types.get(queue.name) == "quorum" != queue.arguments.get("x-queue-type")
+        and "x-delivery-limit" not in queue.arguments
+    ]
+    if names:
+        yield _(
+            "Since RabbitMQ 4.0, quorum queues drop or dead-letter a message that is requeued more than 20 "
+            "times, unless a policy sets delivery-limit. This may be new for: %s."
+        ) % format_names(names)
+
+
+def target_queue_type(queue: Queue, requested: str) -> str:
+    """Return the queue's type in RabbitMQ: ``requested``, if possible.
+
+    Quorum queues must be durable and do not support ``x-max-priority``.
+    """
+    if queue.type == "stream":
+        return "stream"
+    if not queue.durable or queue.auto_delete:
+        return "classic"
+    if requested:
+        return requested
+    return "quorum" if queue.replicated and "x-max-priority" not in queue.arguments else "classic"
+
+
+def estimate_duration(messages: int) -> str:
+    """Return the formatted time that a shovel needs for ``messages``."""
+    return duration(max(1, messages / SHOVEL_MESSAGES_PER_S))
+
+
+def _incoming_bindings(queue: Queue, topology: Topology) -> list[Binding]:
+    """Return the bindings that route to a queue, including exchange-to-exchange bindings."""
+    bindings: list[Binding] = []
+    destinations: list[tuple[DestinationKind, str]] = [("queue", queue.name)]
+    for destination in destinations:  # the list grows during the loop
+        for binding in topology.bindings(queue.vhost, destination=destination).rows:
+            if binding.source.startswith(MOVE_PREFIX):
+                continue
+            bindings.append(binding)
+            if ("exchange", binding.source) not in destinations:
+                destinations.append(("exchange", binding.source))
+    return bindings
+
+
+def planned_queue(vhost: str, name: str, arguments: Arguments, *, is_durable: bool = True) -> Queue:
+    """Return the empty queue that a declaration with ``arguments`` creates."""
+    queue_type = str(arguments.get("x-queue-type", "quorum" if is_durable else "classic"))
+    return Queue(vhost, name, queue_type, is_durable, arguments=arguments)
+
+
+def clients_reaching(queue: Queue, endpoints: Sequence[Endpoint], topology: Topology) -> list[str]:
+    """Return the clients of the ``endpoints`` that use ``queue``, directly or through exchanges."""
+    # The default exchange ("") and an unknown target (None) reach every queue.
+    exchanges: set[str | None] = {"", None}
+    if any(endpoint.exchange for endpoint in endpoints):
+        exchanges |= {binding.source for binding in _incoming_bindings(queue, topology)}
+        candidates = topology.exchanges(replace(ALL, vhost=queue.vhost)).rows
+        exchanges |= {row.name for row in candidates if row.alternate and row.alternate in exchanges}
+    return list(
+        dict.fromkeys(
+            endpoint.client
+            for endpoint in endpoints
+            if (endpoint.queue == queue.name if endpoint.queue else endpoint.exchange in exchanges)
+        )
+    )
+
+
+def shovel_adapter(cluster: Cluster) -> Shovels | None:
+    """Return the shovel adapter, or None for the embedded cluster, whose clients all use AMQP 0-9-1."""
+    try:
+        return cluster.shovels()
+    except RequestRejected:
+        return None
+
+
+def queue_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str:
+    """Return the reason why ``max-queues`` does not allow ``added`` more queues in ``vhost``, or ``""``."""
+    row = next((row for row in cluster.administration().vhosts() if row.name == vhost), None)
+    limit = row.limits.get("max-queues") if row else None
+    if row is None or limit is None or not added or row.queues + added <= limit:
+        return ""
+    return _(
+        "The virtual host %(vhost)s is limited to %(limit)s queues (max-queues), but the operation needs "
+        "%(needed)s. Raise the limit first."
+    ) % {"vhost": vhost, "limit": f"{limit:,}", "needed": f"{row.queues + added:,}"}
+
+
+def has_exchange(topology: Topology, vhost: str, exchange: str) -> bool:
+    try:
+        topology.exchange(vhost, exchange)
+    except NotFound:
+        return False
+    return True
+
+
+def _publishing_connections(clients: Clients, query: Query) -> list[Connection]:
+    publishers = [item for item in clients.connections(query).rows if item.publish_rate]
+    # A node tracks a limited number of routes, so the publishers of a queue may be unknown.
+    return (
+        publishers
+        if publishers or not query.queue
+        else _publishing_connections(clients, replace(query, queue=""))
+    )
+
+
+def _client_labels(endpoints: Iterable[Connection | Consumer]) -> tuple[str, ...]:
+    return tuple(
+        dict.fromkeys(f"{item.name} ({item.peer})" if item.name else item.peer for item in endpoints)
+    )

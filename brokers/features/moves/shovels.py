@@ -1,0 +1,339 @@
+"""The RabbitMQ shovels of a move, and the temporary resources that they need in both clusters."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from math import ceil
+from typing import Any, Final, Literal, Self
+from urllib.parse import quote
+
+from django.utils.crypto import salted_hmac
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.interfaces.administration import Permission
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, ShovelRoute
+from brokers.adapters.interfaces.topology import Binding, Exchange
+from brokers.adapters.listing import ALL
+from brokers.features.moves.inspection import InspectedParameters
+from brokers.features.moves.planning import QueueClients
+from brokers.framework.operations.base import RETRYABLE_ERRORS, Step
+from brokers.framework.operations.cluster_checks import unsupported_reason
+from brokers.framework.operations.parameters import Internal, Name, QueueParameters, VHostParameters
+from brokers.utils import plurals
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_noop, join_texts
+
+POLL_INTERVAL_S: Final = 1.0
+"""Minimum interval between progress checks."""
+POLL_BACKOFF_FACTOR: Final = 4
+"""Wait at least this multiple of the last poll's duration before polling again."""
+IDLE_PERIOD_S: Final = 30.0
+"""Time for which the source queues must be unused before the move finishes."""
+CONNECT_TIMEOUT_S: Final = 60.0
+"""Time without a connection to both clusters after which the move fails."""
+STABLE_CONNECTION_S: Final = 10.0
+"""Time until a shovel connection counts as stable. A shovel that fails on a message reconnects briefly."""
+RECONNECT_DELAY_FACTOR: Final = 8
+"""A shovel's reconnect delay is this multiple of ``CONNECT_TIMEOUT_S``, divided by the source's delivery limit.
+
+RabbitMQ makes two attempts at a time, so a third of that limit is used when the move fails.
+"""
+_PASSWORD_SALT: Final = "brokers.framework.operations.move_way"  # noqa: S105  a salt
+"""Not a module path. Changing it changes the password of the temporary user of every move in progress."""
+QUEUE_TYPES: Final = ("quorum", "classic")
+DESTINATION_DELETED_MESSAGE: Final = gettext_noop(
+    "The destination queue was deleted. The remaining messages stay in the source queue."
+)
+
+
+class MoveParameters(InspectedParameters, VHostParameters):
+    to_cluster: Name = Field(description="Slug of the destination cluster.")
+    to_vhost: Internal[str] = Field(default="", description="Destination virtual host.")
+    type: Literal["", "quorum", "classic"] = Field(
+        default="", description="Queue type in a RabbitMQ destination. Default: the current type."
+    )
+    move: Internal[str] = Field(
+        default="", description="ID in the names of the temporary shovels, exchanges and user."
+    )
+    runs_in_destination: Internal[bool] = Field(
+        default=False, description="True if the shovels run in the destination cluster."
+    )
+    names: Internal[list[str]] = Field(
+        default=[], description="Queues to move, if a whole virtual host is moved."
+    )
+
+
+class MoveQueueParameters(MoveParameters, QueueParameters):
+    to_vhost: Name = Field(
+        default="", description="Destination virtual host. Default: the same name as the source."
+    )
+
+
+class ShovelLink:
+    """Connects virtual hosts in two clusters for shovels.
+
+    The shovels run in one cluster and authenticate to the other as a temporary user. The names of all
+    temporary resources contain ``params.move``. ``params.runs_in_destination`` is true if the shovels run in the
+    destination.
+    """
+
+    def __init__(self, source: Cluster, target_row: models.Cluster, params: MoveParameters) -> None:
+        self.target_name = target_row.name
+        self.source, self.target = source, target_row.adapter()
+        self.source_vhost, self.target_vhost = params.vhost, params.to_vhost
+        self.name = MOVE_PREFIX + params.move
+        self.runs_in_destination: bool = params.runs_in_destination
+        self.shovel_cluster, self._remote_cluster = (
+            (self.target, source) if self.runs_in_destination else (source, self.target)
+        )
+        self.shovel_vhost = self.target_vhost if self.runs_in_destination else self.source_vhost
+        self._read_pattern = (
+            f"^{re.escape(params.name)}$" if isinstance(params, MoveQueueParameters) else ".*"
+        )
+
+    @classmethod
+    def from_params(cls, source: Cluster, params: MoveParameters) -> Self:
+        """Return the link for a move. Raises ``RequestRejected`` if the destination is no longer registered."""
+        other = models.Cluster.objects.filter(slug=params.to_cluster).first()
+        if other is None:
+            raise RequestRejected(_("Cluster %s is no longer managed by this console.") % params.to_cluster)
+        return cls(source, other, params)
+
+    def addresses(self) -> tuple[str, ...]:
+        """Return the AMQP addresses of the remote cluster."""
+        return self._remote_cluster.amqp_addresses()
+
+    def open(self) -> None:
+        """Create the shovels' temporary user in the remote cluster."""
+        administration = self._remote_cluster.administration()
+        # Only an impersonator may republish messages that carry another user's ``user_id``.
+        tags = () if self.runs_in_destination else ("impersonator",)
+        administration.set_user(self.name, password=self._password, tags=tags)
+        if self.runs_in_destination:
+            permission = Permission(self.name, self.source_vhost, "^$", "^$", self._read_pattern)
+        else:
+            permission = Permission(self.name, self.target_vhost, "^$", f"^{self.name}", "^$")
+        administration.set_permission(permission)
+
+    def uris(self) -> tuple[str, ...]:
+        """Return the shovels' URIs for the remote cluster, including the password."""
+        vhost = quote(self.source_vhost if self.runs_in_destination else self.target_vhost, safe="")
+        return tuple(
+            address.replace("://", f"://{self.name}:{self._password}@", 1) + f"/{vhost}"
+            for address in self.addresses()
+        )
+
+    @property
+    def _password(self) -> str:
+        """Derive the password, so that a process that resumes the move gets the same one without storing it."""
+        return salted_hmac(_PASSWORD_SALT, self.name, algorithm="sha256").hexdigest()
+
+    def connected(self) -> frozenset[str]:
+        """Return the names of the shovels that are connected at both ends."""
+        return self.shovel_cluster.shovels().connected(self.shovel_vhost)
+
+    def describe_connection_failure(self) -> str:
+        """Return the possible causes and the consequences of a shovel that does not stay connected."""
+        failure = _(
+            "The shovel could not connect, or stay connected, for %(time)d s. The RabbitMQ nodes must be "
+            "able to reach %(addresses)s, and no message may exceed the destination's max message size (16 "
+            "MiB in RabbitMQ 4). Check the node logs for the cause."
+        ) % {"time": CONNECT_TIMEOUT_S, "addresses": ", ".join(self.addresses())}
+        conversion = _(
+            "The source queue may also hold an AMQP 1.0 message that RabbitMQ cannot convert to AMQP 0-9-1, such "
+            "as one with a UUID application property. Consume it with an AMQP 1.0 client."
+        )
+        consequences = _(
+            "The destination may hold duplicates of messages that are still in the source queue. Each attempt "
+            "counts toward the source's delivery limit, so fix the cause before you run the move again."
+        )
+        causes = (failure,) if self.source.client_publisher() is None else (failure, conversion)
+        return join_texts(" ", (*causes, consequences))
+
+    def started(self) -> frozenset[str]:
+        """Return the names of this move's shovels, whether or not they are connected."""
+        names = self.shovel_cluster.shovels().started(self.shovel_vhost)
+        return frozenset(name for name in names if name.startswith(self.name))
+
+    def close(self) -> None:
+        """Delete the temporary shovels, user and exchanges. Raises ``ClusterError`` listing any that remain."""
+        cleanups: tuple[tuple[str, Callable[[], None]], ...] = (
+            (_("the shovel"), self.stop_shovels),
+            (_("the user"), lambda: self._remote_cluster.administration().delete_user(self.name)),
+            (_("the exchange"), self._delete_exchanges),
+        )
+        leftovers, error_type = [], RequestRejected
+        for resource, remove in cleanups:
+            try:
+                remove()
+            except NotFound:
+                continue
+            except ClusterError as error:
+                leftovers.append(join_texts(": ", (resource, str(error))))
+                error_type = TemporarilyUnavailable if isinstance(error, RETRYABLE_ERRORS) else error_type
+        if leftovers:
+            raise error_type(
+                _("could not delete these temporary resources of the move, named %(name)s: %(left)s")
+                % {"name": self.name, "left": join_texts("; ", leftovers)}
+            )
+
+    def stop_shovels(self) -> None:
+        for name in self.started():
+            with suppress(NotFound):
+                self.shovel_cluster.shovels().stop(self.shovel_vhost, name)
+
+    def _delete_exchanges(self) -> None:
+        topology = self.target.topology()
+        for exchange in topology.exchanges(replace(ALL, vhost=self.target_vhost, search=self.name)).rows:
+            with suppress(NotFound):
+                topology.delete_exchange(self.target_vhost, exchange.name)
+
+
+def wait_for_next_poll(started_at: float) -> None:
+    """Sleep until the next poll. ``started_at`` is the ``time.monotonic`` start of the last one."""
+    time.sleep(max(POLL_INTERVAL_S, POLL_BACKOFF_FACTOR * (time.monotonic() - started_at)))
+
+
+class QueueShovel:
+    """The shovel of one queue, with an exchange bound only to the destination to preserve routing keys.
+
+    The exchange is auto-deleted with the destination queue. Publishing then fails and the shovel requeues its
+    messages. Otherwise RabbitMQ would confirm and drop them as unroutable.
+    """
+
+    def __init__(self, link: ShovelLink, queue: str, suffix: str = "") -> None:
+        self._link = link
+        self.queue = queue
+        self.name = link.name + suffix
+
+    def open(self, delivery_limit: int | None, max_messages: int | None) -> None:
+        """Start the shovel. ``delivery_limit`` is that of the source; the destination must exist."""
+        link, topology = self._link, self._link.target.topology()
+        topology.declare_exchange(Exchange(link.target_vhost, self.name, "fanout", auto_delete=True))
+        topology.bind(Binding(link.target_vhost, self.name, "queue", self.queue))
+        uris = link.uris()
+        source, target = (uris, ()) if link.runs_in_destination else ((), uris)
+        route = ShovelRoute(self.queue, self.name, source, target, max_messages=max_messages)
+        # Each broken connection counts as a delivery of every message in flight.
+        if delivery_limit is not None:
+            route = replace(
+                route,
+                reconnect_delay_s=ceil(RECONNECT_DELAY_FACTOR * CONNECT_TIMEOUT_S / max(1, delivery_limit)),
+            )
+        link.shovel_cluster.shovels().start(link.shovel_vhost, self.name, route)
+
+    def close(self) -> None:
+        """Stop the shovel. Its exchange is deleted with the destination queue or when the link is closed."""
+        with suppress(NotFound):
+            self._link.shovel_cluster.shovels().stop(self._link.shovel_vhost, self.name)
+
+
+def track_outage(previous: Sequence[float], now: float, *, connected: bool) -> Sequence[float]:
+    """Return a shovel's outage as ``[seconds without a stable connection, time last disconnected]``.
+
+    The list is empty while the connection is stable. ``previous`` is the result of the last poll, which may
+    predate a pause.
+    """
+    if connected:
+        return previous if previous and now - previous[1] < STABLE_CONNECTION_S else []
+    return [previous[0] + min(now - previous[1], STABLE_CONNECTION_S) if previous else 0.0, now]
+
+
+class MoveProgress:
+    """Decides when the source queues are no longer in use. Times are wall-clock, so another process can resume.
+
+    Statistics are seconds old and omit most protocols, so the shovels are stopped for the second half of the
+    idle period. Any message that arrives then stays in its queue, where the exact count shows it.
+    """
+
+    def __init__(self, cursor: Mapping[str, Any]) -> None:
+        self._max_backlog: int = cursor.get("max_backlog", 0)
+        """The largest backlog so far."""
+        self._activity: int | None = cursor.get("activity")
+        self._quiet_since: float | None = cursor.get("quiet_since")
+        self.is_finished: bool = cursor.get("is_finished", False)
+        self.should_stop_shovels = False
+        self._remaining, self._is_used = 0, False
+
+    def observe(self, *, left: int, consumers: int, activity: int, has_shovels: bool) -> None:
+        """Record a poll. ``activity`` is any number that changes when messages pass through the source queues."""
+        now = time.time()
+        self._is_used = bool(left or consumers or activity != self._activity)
+        self._remaining, self._activity, self._max_backlog = left, activity, max(self._max_backlog, left)
+        self._quiet_since = None if self._is_used else self._quiet_since or now
+        if self._quiet_since is None:
+            self.should_stop_shovels = False
+            return
+        self.should_stop_shovels = has_shovels and now - self._quiet_since >= IDLE_PERIOD_S / 2
+        if self.should_stop_shovels:
+            self._quiet_since = now - IDLE_PERIOD_S / 2
+        self.is_finished = not has_shovels and now - self._quiet_since >= IDLE_PERIOD_S
+
+    def step(self, cursor: Mapping[str, Any], users: QueueClients, *, is_connected: bool) -> Step:
+        """Return a checkpoint with the progress of the last poll, and this object's state added to ``cursor``."""
+        note = [_("%s remaining") % plurals.messages(self._remaining), *users.describe()]
+        if not is_connected:
+            note.append(_("the shovel is connecting"))
+        elif not self._is_used:
+            note.append(_("the source is idle"))
+        elif not self._remaining and len(note) == 1:
+            note.append(_("the source is still in use"))
+        state = {
+            "left": self._remaining,
+            "max_backlog": self._max_backlog,
+            "activity": self._activity,
+            "quiet_since": self._quiet_since,
+            "is_finished": self.is_finished,
+        }
+        return Step(
+            {**cursor, **state},
+            self._max_backlog - self._remaining,
+            self._max_backlog or None,
+            0,
+            join_texts("; ", note),
+        )
+
+
+def move_unsupported_reason(row: models.Cluster) -> str:
+    """Return why no queue of this cluster can be moved, or ``""``. Does not contact any cluster."""
+    others = row.other_operable_clusters()
+    if not others:
+        return _(
+            "This console manages no other cluster. An administrator can add one under Settings, Clusters."
+        )
+    clusters = sorted((*others, row), key=_is_embedded)
+    refusals = [unsupported_reason(candidate.adapter(), "shovel") for candidate in clusters]
+    return refusals[0] if all(refusals) else ""
+
+
+def _is_embedded(row: models.Cluster) -> bool:
+    return row.kind == models.Cluster.Kind.EMBEDDED
+
+
+def choose_shovel_cluster(row: models.Cluster, other: models.Cluster) -> models.Cluster:
+    """Return the cluster that runs the shovel, preferably the destination, or raise ``RequestRejected``."""
+    refusals = []
+    for candidate in sorted((other, row), key=_is_embedded):
+        try:
+            candidate.adapter().shovels().check()
+        except RequestRejected as error:
+            refusals.append(error)
+        else:
+            return candidate
+    raise refusals[0]
+
+
+def conflicting_move(row: models.Cluster, vhost: str, name: str = "") -> str:
+    """Return a refusal if an open operation is moving the queue or virtual host, or ``""``."""
+    for operation in row.operations.filter(kind__startswith="move-", state__in=models.Operation.OPEN_STATES):
+        if operation.params["vhost"] == vhost and (not name or operation.params.get("name", name) == name):
+            values = {"target": operation.target, "cluster": row.name, "number": operation.pk}
+            return _("%(target)s is already being moved from %(cluster)s by operation %(number)s.") % values
+    return ""

@@ -1,0 +1,270 @@
+"""Rolling upgrade: drain each machine in turn, wait for the operator to upgrade it, then return it to service."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from typing import Any, ClassVar, Final
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.nodes import Nodes
+from brokers.adapters.types import ClusterUpdate, Node, Queue
+from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step, refuse_if
+from brokers.framework.operations.cluster_checks import (
+    ELECTION_TIMEOUT_S,
+    format_names,
+    format_queue_names,
+    in_memory_queues,
+    majority_warnings,
+    memory_warning,
+)
+from brokers.framework.operations.parameters import Internal, Name, Parameters
+from brokers.framework.operations.readback import differences
+from brokers.utils.installation import format_upgrade_command, is_container
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy
+
+POLL_INTERVAL_S: Final = 2.0
+"""The interval is long because the operation mostly waits for the operator."""
+MAX_CAUGHT_UP_LAG: Final = 64
+"""Log entries by which a replica may lag and count as caught up. A busy queue always has some in flight."""
+
+Machine = Mapping[str, Any]
+"""A machine's ``address``, its ``nodes``, and its ``start`` command."""
+
+
+class UpgradeParameters(Parameters):
+    version: Name = Field(
+        default="", description="Target version. Default: the version of the first upgraded machine."
+    )
+    before: Internal[str] = Field(
+        default="", description="Version before the upgrade, if all machines ran the same one."
+    )
+    machines: Internal[list[Machine]] = Field(default=[], description="Machines to upgrade, in order.")
+
+
+class Upgrade(BackgroundOperation[UpgradeParameters]):
+    """Upgrades all machines to ``version``, or to the version with which the first machine returns.
+
+    The plan sets ``machines`` in upgrade order, and ``before`` if all machines run the same version.
+    """
+
+    name: ClassVar[str] = "upgrade"
+    title = gettext_lazy("Upgrade")
+    access = WRITES_CLUSTER
+    required_capability = "restart_node"
+    parameter_model = UpgradeParameters
+    unit: ClassVar[str] = ""
+    runs_on_cluster = True  # a drained machine stays drained until it is returned to service
+    has_instructions = True
+    verify_timeout_s = ELECTION_TIMEOUT_S
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: UpgradeParameters
+    ) -> Plan[UpgradeParameters]:
+        snapshot, version = cluster.snapshot(), params.version
+        by_version = machines_by_version(snapshot.nodes)
+        basis = {"versions": by_version}
+        refuse_if(_upgrade_refusal(snapshot, by_version, version))
+        machines = _upgrade_order(snapshot.nodes, cluster.node_control(), version)
+        lines = (
+            _("The machines will be upgraded in this order: %s.")
+            % format_names([machine["address"] for machine in machines]),
+            _(
+                "Each machine first transfers its leadership. You are then prompted to install the new "
+                "version there and restart it. The next machine follows once it has caught up."
+            ),
+            _("Clients connected to a machine need the address of another one."),
+            _(
+                "You can roll back until the last machine is upgraded: cancel this operation and start "
+                "another upgrade to the previous version."
+            ),
+        )
+        before = "" if version else next(iter(by_version))
+        resolved = params.replace(before=before, machines=machines)
+        return Plan(lines, tuple(_warnings(snapshot, machines)), basis, resolved)
+
+    def steps(self, cluster: Cluster, job: Job[UpgradeParameters]) -> Generator[Step, None, dict[str, Any]]:
+        machines: list[Machine] = job.params.machines
+        done, version = job.cursor.get("done", 0), job.cursor.get("version", job.params.version)
+        while done < len(machines):
+            snapshot = cluster.snapshot()
+            machine = _with_current_nodes(machines[done], snapshot)
+            if not machine["nodes"]:
+                done += 1
+                continue
+            running_version = _version_of(snapshot, machine["nodes"])
+            upgraded = (
+                running_version == version if version else running_version not in ("", job.params.before)
+            )
+            note = _blocking_condition(snapshot, () if upgraded else machine["nodes"], machine["nodes"])
+            if not note and not upgraded:
+                note = _drain_machine(cluster.node_control(), snapshot, machine) or _upgrade_instructions(
+                    machine, version
+                )
+            elif not note:
+                _return_machine_to_service(cluster.node_control(), machine)
+                done, version = done + 1, running_version
+                note = _("%(machine)s runs %(version)s") % {"machine": machine["address"], "version": version}
+            yield Step({"done": done, "version": version}, done, len(machines), 0, note)
+            time.sleep(POLL_INTERVAL_S)
+        return {"done": done, "version": version}
+
+    def verify_result(
+        self, cluster: Cluster, params: UpgradeParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        upgraded = {machine["address"] for machine in params.machines}
+        for node in cluster.snapshot().nodes:
+            if not node.running:
+                yield _("%s is not running.") % node.name
+            elif node.version != result["version"]:
+                yield from differences(node.name, node, {"version": result["version"]})
+            elif node.machine in upgraded and node.state != "running":
+                yield _("%s is still in maintenance mode.") % node.name
+
+    def halt(self, cluster: Cluster, job: Job[UpgradeParameters]) -> None:
+        for machine in job.params.machines[job.cursor.get("done", 0) :][:1]:
+            _return_machine_to_service(
+                cluster.node_control(), _with_current_nodes(machine, cluster.snapshot())
+            )
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("All machines run %s.") % result["version"]
+
+
+def machines_by_version(nodes: Iterable[Node]) -> dict[str, list[str]]:
+    """Return the machines that run each version, based on the nodes that report one."""
+    machine_sets: dict[str, dict[str, None]] = {}
+    for node in sorted(nodes, key=lambda node: node.id):
+        if node.version:
+            machine_sets.setdefault(node.version, {})[node.machine] = None
+    return {version: list(machines) for version, machines in machine_sets.items()}
+
+
+def _upgrade_refusal(snapshot: ClusterUpdate, by_version: Mapping[str, list[str]], version: str) -> str:
+    if is_container():
+        # A StatefulSet chooses the order itself, and images of one release report the same version.
+        return _(
+            "Containers are upgraded by replacing their image. On Kubernetes, run helm upgrade. With several "
+            "node containers, replace one at a time, each after running in it: mqconsole cluster prepare-stop"
+        )
+    if len({node.machine for node in snapshot.nodes}) == 1:
+        return _(
+            "All nodes are on one machine. Stop mqconsole, install the new version, and start it again "
+            "with: mqconsole run"
+        )
+    if offline := _unavailable_notice(snapshot):
+        return offline
+    if version and version not in by_version:
+        return _("No machine runs %(version)s. Running versions: %(versions)s.") % {
+            "version": version,
+            "versions": ", ".join(by_version),
+        }
+    if version and len(by_version) == 1:
+        return _("All machines run %s.") % version
+    if not version and len(by_version) > 1:
+        return _("The machines run different versions. Choose the target version: %s.") % ", ".join(
+            by_version
+        )
+    return ""
+
+
+def _upgrade_order(nodes: Iterable[Node], control: Nodes, version: str) -> list[Machine]:
+    """Return the machines that do not run ``version``. The console's own is last, as it guides the upgrade."""
+    names: dict[str, list[str]] = {}
+    for node in sorted(nodes, key=lambda node: node.id):
+        names.setdefault(node.machine, []).append(node.name)
+    pending = {node.machine for node in nodes if not version or node.version != version}
+    local = {
+        address for address in pending if any(control.process(name) is not None for name in names[address])
+    }
+    return [
+        {
+            "address": address,
+            "nodes": names[address],
+            "start": "make run" if address in local else "make nodes",
+        }
+        for address in sorted(pending, key=lambda address: (address in local, list(names).index(address)))
+    ]
+
+
+def _with_current_nodes(machine: Machine, snapshot: ClusterUpdate) -> Machine:
+    """Return ``machine`` with its current nodes, because a node that fails to upgrade may be replaced."""
+    return {**machine, "nodes": [node.name for node in snapshot.nodes if node.machine == machine["address"]]}
+
+
+def _warnings(snapshot: ClusterUpdate, machines: Iterable[Machine]) -> Iterator[str]:
+    in_memory: list[Queue] = []
+    for machine in machines:
+        yield from majority_warnings(snapshot, *machine["nodes"])
+        queues = [queue for name in machine["nodes"] for queue in in_memory_queues(snapshot.queues, name)]
+        in_memory += [queue for queue in queues if not queue.is_internal]
+    if in_memory:
+        yield memory_warning(in_memory)
+
+
+def _version_of(snapshot: ClusterUpdate, names: Collection[str]) -> str:
+    """Return the version that all nodes ``names`` run, or ``""`` if one is down or differs."""
+    node_versions = {
+        (node.version or "") if node.running else "" for node in snapshot.nodes if node.name in names
+    }
+    return node_versions.pop() if len(node_versions) == 1 else ""
+
+
+def _unavailable_notice(snapshot: ClusterUpdate, drained: Collection[str] = ()) -> str:
+    """Return a notice about the nodes, other than ``drained``, that are not in service, or ``""``."""
+    names = [node.name for node in snapshot.nodes if node.state != "running" and node.name not in drained]
+    return (
+        _("All nodes must be running. Start these or return them to service first: %s.") % format_names(names)
+        if names
+        else ""
+    )
+
+
+def _blocking_condition(snapshot: ClusterUpdate, offline: Collection[str], drained: Collection[str]) -> str:
+    """Return why no machine can be stopped now, ignoring replicas on ``offline`` nodes, or ``""``."""
+    if missing := _unavailable_notice(snapshot, drained):
+        return missing
+    lagging = [
+        queue
+        for queue in snapshot.queues
+        if queue.replicated
+        and any(
+            replica.role not in ("leader", "follower") or (replica.behind or 0) > MAX_CAUGHT_UP_LAG
+            for replica in queue.replicas
+            if replica.node not in offline
+        )
+    ]
+    return _("Replicas are catching up: %s") % format_queue_names(lagging) if lagging else ""
+
+
+def _drain_machine(control: Nodes, snapshot: ClusterUpdate, machine: Machine) -> str:
+    """Drain a machine's nodes. Return a progress note, or ``""`` when they are drained."""
+    if any(node.state == "starting" for node in snapshot.nodes if node.name in machine["nodes"]):
+        return _("%s is starting") % machine["address"]
+    running = [node for node in snapshot.nodes if node.running and node.name in machine["nodes"]]
+    statuses = [
+        control.drain_status(node.name) if node.state == "draining" else control.drain(node.name)
+        for node in running
+    ]
+    return (
+        ""
+        if all(drain.done for drain in statuses)
+        else _("%s is transferring leadership") % machine["address"]
+    )
+
+
+def _upgrade_instructions(machine: Machine, version: str) -> str:
+    text = _("On %(machine)s, stop mqconsole and restart it with %(version)s, for example:") % {
+        "machine": machine["address"],
+        "version": version or _("the new version"),
+    }
+    return f"{text}\n{format_upgrade_command(version, machine['start'])}"
+
+
+def _return_machine_to_service(control: Nodes, machine: Machine) -> None:
+    for name in machine["nodes"]:
+        control.undrain(name)

@@ -1,0 +1,259 @@
+"""The list of operations, an operation's page and controls, and exports."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from typing import Any, Final
+
+from django.db.models import QuerySet
+from django.http import Http404, HttpRequest, HttpResponse, QueryDict, StreamingHttpResponse
+from django.http.response import HttpResponseBase
+from django.shortcuts import get_object_or_404, redirect
+from django.utils.translation import gettext as _
+
+from brokers.adapters.types import QueueKey
+from brokers.features.dead_letters.operations import Redrive, dead_lettered_again_in, search_query_for_run
+from brokers.features.messages.operations import export
+from brokers.features.messages.operations.export import Export
+from brokers.features.moves.operations.move import MoveVHost, progress_table_rows
+from brokers.framework.live.page import Page
+from brokers.framework.live.state import State
+from brokers.framework.live.table import clean_page_param, paginate_queryset
+from brokers.framework.operations import (
+    OPERATION_TYPES,
+    edited_queue,
+    is_controllable,
+    requirements_of,
+    visible_operations,
+    worker,
+)
+from brokers.framework.operations.base import BackgroundOperation
+from brokers.framework.ui.base import ClusterView
+from brokers.framework.ui.downloads import lines_download, streaming_download
+from brokers.framework.ui.form_values import (
+    DATE_FILTERS,
+    date_range_filter,
+    parse_filters,
+    parse_whole_number,
+)
+from brokers.framework.ui.labels import status_labels
+from brokers.framework.ui.operation_dialog import MAX_RATE_PER_S
+from brokers.models import Cluster, Operation
+from brokers.utils import csv_export
+from brokers.utils.authorization import OPERATE
+from brokers.utils.operation_labels import operation_title
+from brokers.utils.text_search import search_filter
+
+SYSTEM_USER_FILTER: Final = "-"
+"""The user filter value for operations that the console started automatically."""
+
+
+def parse_operation_filters(query: QueryDict) -> dict[str, str]:
+    """Return the valid ``user``, ``kind``, ``state``, ``q``, ``since`` and ``until`` (dates) filters."""
+    return parse_filters(
+        query, "user", "q", days=DATE_FILTERS, kind=OPERATION_TYPES, state=Operation.State.values
+    )
+
+
+def filter_operations(cluster: Cluster, filters: Mapping[str, str]) -> QuerySet[Operation]:
+    """Return the operations that match ``filters``, newest first."""
+    operations = visible_operations(cluster).select_related("created_by")
+    if user := filters.get("user"):
+        operations = (
+            operations.filter(created_by=None)
+            if user == SYSTEM_USER_FILTER
+            else operations.filter(created_by__username=user)
+        )
+    operations = operations.filter(**{name: filters[name] for name in ("kind", "state") if name in filters})
+    operations = operations.filter(search_filter(filters.get("q", ""), "target", "reason", "error", "step"))
+    return operations.filter(date_range_filter("created", filters))
+
+
+class OperationsPage(Page):
+    template = "operation_log/page.html"
+    permission = "brokers.view_operation"
+    supports_queue_scope = True
+    section = "operations"
+    partials = ("operation_log/_rows.html",)
+    changes_with = ("feed",)
+
+    def clean(self, query: QueryDict) -> dict[str, str]:
+        return parse_operation_filters(query) | clean_page_param(query)
+
+    def context(self, state: State) -> dict[str, Any]:
+        user_operations = (
+            visible_operations(self.cluster).exclude(created_by=None).order_by("created_by__username")
+        )
+        usernames = user_operations.values_list("created_by__username", "created_by__username").distinct()
+        page_operations, pagination = paginate_queryset(
+            filter_operations(self.cluster, self.params), self.params
+        )
+        return {
+            **pagination,
+            "operations": page_operations,
+            "kinds": {
+                kind: operation_title(kind)
+                for kind in sorted(
+                    visible_operations(self.cluster).order_by().values_list("kind", flat=True).distinct()
+                )
+            },
+            "states": status_labels(*Operation.State.values),
+            "users": {SYSTEM_USER_FILTER: _("the console"), **dict(usernames)},
+        }
+
+
+class OperationPage(Page):
+    """One operation: its plan, progress and result."""
+
+    template = "operation_log/detail/page.html"
+    permission = "brokers.view_operation"
+    supports_queue_scope = True
+    section = "operations"
+    partials = ("operation_log/detail/_operation.html",)
+    changes_with = ("feed",)
+
+    def _operation(self) -> Operation | None:
+        return (
+            visible_operations(self.cluster).select_related("created_by").filter(pk=self.names["pk"]).first()
+        )
+
+    def disclosed_queue(self) -> QueueKey | None:
+        operation = self._operation()
+        return None if operation is None else edited_queue(self.cluster, operation)
+
+    def context(self, state: State) -> dict[str, Any]:
+        operation = self._operation()
+        # Live updates are rendered once for all viewers with the same scopes, so use only those scopes here.
+        is_readable = operation is not None and self.cluster.read_scope.includes(
+            operation.params.get("vhost") or "", operation.params.get("name") or ""
+        )
+        redrive = operation if operation is not None and operation.kind == Redrive.name else None
+        return {
+            "operation": operation,
+            "missing": operation is None,
+            "move_rows": progress_table_rows(operation.cursor)
+            if operation and operation.kind == MoveVHost.name
+            else (),
+            "originals": operation.result.get("originals") if operation and is_readable else (),
+            "is_readable": is_readable,
+            "dead_lettered_again_in": dead_lettered_again_in(redrive.params.get("name", ""), redrive.result)
+            if redrive
+            else (),
+            "run_search": search_query_for_run(redrive.params.get("run", "")) if redrive else "",
+            "is_finished_export": operation is not None
+            and operation.kind == Export.name
+            and operation.state in export.DOWNLOADABLE_STATES,
+            "has_export_file": operation is not None and export.export_path(operation.pk).exists(),
+            "missing_export_reason": lambda: operation and export.describe_missing_file(operation),
+            "is_controllable": operation is not None and is_controllable(operation),
+        }
+
+
+EXPORT_COLUMNS: Final = (
+    "id", "created", "started", "finished", "kind", "target", "state", "user", "reason", "step", "error", "plan",
+)  # fmt: skip
+
+
+class OperationsExportView(ClusterView):
+    """Export the operations that match the list's filters, oldest first."""
+
+    permission_required = "brokers.view_operation"
+    supports_queue_scope = True
+    as_json: bool = False
+
+    def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
+        operations = filter_operations(self.cluster, parse_operation_filters(request.GET)).order_by("pk")
+        name = f"operations-{self.cluster.slug}.{'jsonl' if self.as_json else 'csv'}"
+        if not self.as_json:
+            return lines_download(csv_export.csv_lines(EXPORT_COLUMNS, _export_rows(operations)), name)
+        texts = (
+            json.dumps(row, sort_keys=True, default=datetime.isoformat) for row in _export_rows(operations)
+        )
+        return lines_download((text + "\n" for text in texts), name)
+
+
+def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:
+    for row in operations.iterator(chunk_size=1000):
+        yield {
+            **{name: getattr(row, name) or "" for name in EXPORT_COLUMNS if name != "user"},
+            "user": row.created_by.get_username() if row.created_by else "",
+            "plan": " ".join([*row.plan.get("lines", ()), *row.plan.get("warnings", ())]),
+        }
+
+
+class ExportDownloadView(ClusterView):
+    """Download the file of a message export. Downloads are audited because the file contains messages."""
+
+    permission_required = OPERATE
+    supports_queue_scope = True
+    http_method_names = ["get", "options"]  # noqa: RUF012  Django declares it as a list
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponseBase:
+        operations = visible_operations(self.cluster).filter(
+            kind=Export.name, state__in=export.DOWNLOADABLE_STATES
+        )
+        operation = get_object_or_404(operations, pk=self.names["pk"])
+        self.cluster.authorize(requirements_of(operation))
+        path = export.export_path(operation.pk)
+        if not path.exists():
+            raise Http404(export.describe_missing_file(operation))
+        export.record_download(operation)
+        name = f"{operation.params['name']}-{operation.pk}.jsonl"
+        return streaming_download(
+            request, export.read_chunks(path), name, path.stat().st_size, "application/x-ndjson"
+        )
+
+
+class OperationControlView(ClusterView):
+    """Pause, resume, cancel or rate-limit a background operation. GET shows the controls, and POST applies one."""
+
+    permission_required = OPERATE
+    supports_queue_scope = True
+
+    def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
+        return self._show(request)
+
+    def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
+        operation = self._operation()
+        if not is_controllable(operation):
+            return self._show(request, _("This operation has finished and can no longer be controlled."), 409)
+        try:
+            match request.POST.get("command"):
+                case "pause":
+                    worker.pause(operation)
+                case "resume":
+                    worker.resume(operation)
+                case "cancel":
+                    worker.cancel(operation)
+                case "limit":
+                    rate = parse_whole_number(request.POST.get("rate", ""), _("the rate"), MAX_RATE_PER_S)
+                    worker.set_rate(operation, rate or None)
+                case other:
+                    raise ValueError(f"unknown action: {other!r:.40}")
+        except ValueError as error:
+            return self._show(request, str(error), 409)
+        if not self.in_dialog:
+            return redirect("operation", self.cluster.slug, operation.pk)
+        return self._show(request, done=True)
+
+    def _operation(self) -> Operation:
+        operation = get_object_or_404(visible_operations(self.cluster), pk=self.names["pk"])
+        self.cluster.authorize(requirements_of(operation))
+        return operation
+
+    def _show(
+        self, request: HttpRequest, error_message: str = "", status: int = 200, *, done: bool = False
+    ) -> HttpResponse:
+        operation = self._operation()
+        kind = OPERATION_TYPES.get(operation.kind)
+        context = {
+            "title": operation.title,
+            "operation": operation,
+            "unit": kind.unit if isinstance(kind, BackgroundOperation) else "",
+            "is_controllable": is_controllable(operation),
+            "error_message": error_message,
+            "is_saved": done,
+        }
+        return self.dialog("operation_log/detail/_control.html", context, status)

@@ -1,0 +1,416 @@
+"""Operations that declare, purge and delete queues and transfer their leadership."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.histories import Histories
+from brokers.adapters.listing import Query
+from brokers.adapters.types import Queue, QueueKey
+from brokers.framework.operations.base import (
+    READS_QUEUES,
+    WRITES_CLUSTER,
+    Plan,
+    PreconditionFailed,
+    QueueOperation,
+    Report,
+)
+from brokers.framework.operations.bulk import (
+    Action,
+    BulkOperation,
+    Effect,
+    QueuesParameters,
+    describe_queues,
+    lookup_queues,
+    missing_queue_warnings,
+    plan_basis,
+    queue_keys,
+    unknown_count_warnings,
+    with_current_counts,
+)
+from brokers.framework.operations.cluster_checks import (
+    format_queue_names,
+    leader_candidates,
+    leadership_problem,
+)
+from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
+from brokers.framework.operations.routing_access import forwards_messages
+from brokers.utils import plurals
+from brokers.utils.authorization import Access
+from brokers.utils.formatting import size
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
+from brokers.utils.translatable import gettext as _
+
+
+class DeclareQueueParameters(QueueParameters):
+    durable: bool = Field(default=True, description="Keep the queue across node restarts.")
+    auto_delete: bool = Field(
+        default=False,
+        title=gettext_noop("Auto-delete when the last consumer unsubscribes"),
+        description="Delete the queue when its last consumer unsubscribes.",
+    )
+    arguments: JsonObject = Field(default={}, description="Queue arguments, such as x-max-length.")
+
+
+class DeclareQueue(QueueOperation[DeclareQueueParameters]):
+    """Declares a new queue."""
+
+    name: ClassVar[str] = "declare-queue"
+    title = gettext_lazy("Declare queue")
+    access = WRITES_CLUSTER
+    required_capability = "change_topology"
+    verify_timeout_s = METADATA_TIMEOUT_S
+    parameter_model = DeclareQueueParameters
+
+    def extra_access(self, row: models.Cluster, params: DeclareQueueParameters) -> Iterator[Access]:
+        if forwards_messages(params.arguments):
+            yield READS_QUEUES
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: DeclareQueueParameters
+    ) -> Plan[DeclareQueueParameters]:
+        try:
+            cluster.queue(params.vhost, params.name)
+        except NotFound:
+            return Plan(tuple(_declare_lines(params)), (), {}, params)
+        raise RequestRejected(
+            _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)
+        )
+
+    def run(self, cluster: Cluster, params: DeclareQueueParameters, report: Report) -> dict[str, Any]:
+        name = cluster.topology().declare_queue(
+            params.vhost,
+            params.name,
+            durable=params.durable,
+            auto_delete=params.auto_delete,
+            arguments=params.arguments,
+        )
+        return {"vhost": params.vhost, "name": name}
+
+    def verify_result(
+        self, cluster: Cluster, params: DeclareQueueParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        key = (result["vhost"], result["name"])
+        queue = cluster.queue(*key) if cluster.has_queue(key) else None
+        expected: dict[str, object] = {"durable": params.durable, "auto_delete": params.auto_delete}
+        if queue is not None:  # The broker may add arguments, such as x-queue-type.
+            expected["arguments"] = {**queue.arguments, **params.arguments}
+        return differences(queue_name(*key), queue, expected)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Declared queue %s.") % queue_name(result["vhost"], result["name"])
+
+
+def _declare_lines(params: DeclareQueueParameters) -> Iterator[str]:
+    yield _("Queue %s will be declared.") % queue_name(params.vhost, params.name)
+    if params.durable:
+        yield _("It will be replicated across nodes and survive restarts.")
+    else:
+        yield _("It will exist only in the memory of one node and be lost when that node stops.")
+
+
+class Purge(BulkOperation[QueuesParameters]):
+    """Discards the ready messages of the selected queues."""
+
+    name: ClassVar[str] = "purge"
+    title = gettext_lazy("Purge")
+    parameter_model = QueuesParameters
+    irreversible = True
+    required_capability = "change_topology"
+    progress_message = gettext_lazy("purging %s")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: QueuesParameters) -> Plan[QueuesParameters]:
+        queues, missing = lookup_queues(cluster, queue_keys(params))
+        resolved = params.with_queues([queue.key for queue in queues] or queue_keys(params))
+        streams = [queue for queue in queues if queue.type == "stream"]
+        if streams and len(streams) == len(queues):
+            raise PreconditionFailed(
+                _("Streams cannot be purged. Use max-age or max-length-bytes to limit their retention.")
+            )
+        if streams:
+            queues = [queue for queue in queues if queue.type != "stream"]
+            resolved = params.with_queues([queue.key for queue in queues])
+        queues = with_current_counts(cluster, queues)
+        ready, unacked = (
+            sum(getattr(queue, counter) or 0 for queue in queues) for counter in ("ready", "unacked")
+        )
+        if not queues:
+            raise PreconditionFailed(_("None of the selected queues exist anymore."))
+        if not ready:
+            raise PreconditionFailed(
+                next(unknown_count_warnings(queues), _("There are no ready messages to purge."))
+            )
+        lines = [
+            format_plural(
+                "%(count)s ready message (%(size)s) in %(queues)s will be discarded, along with any that "
+                "arrive before the purge.",
+                "%(count)s ready messages (%(size)s) in %(queues)s will be discarded, along with any that "
+                "arrive before the purge.",
+                ready,
+                queues=describe_queues(queues),
+                size=_total_size(queues),
+            ),
+            _("The queues, their bindings and their consumers are not affected.")
+            if len(queues) > 1
+            else _("The queue, its bindings and its consumers are not affected."),
+        ]
+        if unacked:
+            lines.append(
+                format_plural(
+                    "%(count)s unacked message will not be purged.",
+                    "%(count)s unacked messages will not be purged.",
+                    unacked,
+                )
+            )
+        warnings = [
+            _("Purged messages are never delivered."),
+            *unknown_count_warnings(queues),
+            *missing_queue_warnings(missing),
+        ]
+        if streams:
+            warnings.append(_("Streams cannot be purged and will be skipped: %s.") % describe_queues(streams))
+        return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved)
+
+    def prepare_action(self, cluster: Cluster, params: QueuesParameters) -> Action:
+        def purge(key: QueueKey) -> Effect:
+            count = cluster.topology().purge(key)
+            return Effect(count, evidence=count)
+
+        return purge
+
+    def check(self, cluster: Cluster, params: QueuesParameters, key: QueueKey, evidence: Any) -> str:
+        # Messages can arrive at any time, so a queue need not be empty. The purge has failed if the queue holds as
+        # many messages as before, or the broker removed none, and no publisher explains that.
+        ready = cluster.count_ready(key)
+        if not ready or evidence not in (0, ready) or cluster.queue(*key).publish_rate:
+            return ""
+        return _("%(queue)s still holds %(messages)s.") % {
+            "queue": queue_name(*key),
+            "messages": plurals.messages(ready),
+        }
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return plurals.discarded(result["count"])
+
+
+class DeleteQueueParameters(QueuesParameters):
+    if_empty: bool = Field(
+        default=False,
+        title=gettext_noop("Only if empty"),
+        description=gettext_noop("Do not delete a queue that has messages."),
+    )
+    if_unused: bool = Field(
+        default=False,
+        title=gettext_noop("Only if unused"),
+        description=gettext_noop("Do not delete a queue that has consumers."),
+    )
+
+
+class DeleteQueue(BulkOperation[DeleteQueueParameters]):
+    """Deletes the selected queues and the message history that is retained for replay."""
+
+    name: ClassVar[str] = "delete-queue"
+    title = gettext_lazy("Delete queue")
+    parameter_model = DeleteQueueParameters
+    irreversible = True
+    required_capability = "change_topology"
+    progress_message = gettext_lazy("deleting %s")
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: DeleteQueueParameters
+    ) -> Plan[DeleteQueueParameters]:
+        queues, missing = lookup_queues(cluster, queue_keys(params))
+        resolved = params.with_queues([queue.key for queue in queues] or queue_keys(params))
+        if not queues:
+            raise PreconditionFailed(_("None of the selected queues exist anymore."))
+        queues = with_current_counts(cluster, queues)
+        return Plan(
+            tuple(_delete_lines(cluster, queues)),
+            (*unknown_count_warnings(queues), *_delete_warnings(queues), *missing_queue_warnings(missing)),
+            plan_basis(queues),
+            resolved,
+        )
+
+    def prepare_action(self, cluster: Cluster, params: DeleteQueueParameters) -> Action:
+        topology, histories = cluster.topology(), cluster.histories()
+        with_history = histories.limits_by_queue() if histories is not None else {}
+
+        def delete(key: QueueKey) -> Effect:
+            count = topology.delete_queue(key, if_empty=params.if_empty, if_unused=params.if_unused)
+            if histories is not None and key in with_history:
+                histories.disable(key)
+            return Effect(count, evidence=count)
+
+        return delete
+
+    def check(self, cluster: Cluster, params: DeleteQueueParameters, key: QueueKey, evidence: Any) -> str:
+        # A queue with fewer messages than were deleted is a new one that a client has declared since.
+        if not cluster.has_queue(key) or (cluster.count_ready(key) or 0) < evidence:
+            return ""
+        return _("%s still exists, or a client has declared it again.") % queue_name(*key)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        queues = format_plural("Deleted %(count)s queue", "Deleted %(count)s queues", result["done"])
+        messages = format_plural(
+            "including %(count)s ready message.", "including %(count)s ready messages.", result["count"]
+        )
+        return queues + ", " + messages
+
+
+def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
+    messages = sum(queue.messages or 0 for queue in queues)
+    if all(queue.messages is None for queue in queues):
+        yield _("%s will be deleted, including all messages.") % describe_queues(queues)
+    else:
+        yield ngettext(
+            "%(queues)s with %(count)s message (%(size)s) will be deleted from all replicas.",
+            "%(queues)s with %(count)s messages (%(size)s) will be deleted from all replicas.",
+            messages if len(queues) == 1 else 2,
+        ) % {
+            "queues": describe_queues(queues),
+            "count": f"{messages:,}",
+            "size": _total_size(queues),
+        }
+    if len(queues) == 1:
+        queue = queues[0]
+        bindings = (
+            cluster.topology()
+            .bindings(queue.vhost, destination=("queue", queue.name), query=Query(count=1))
+            .total
+        )
+        if bindings:
+            yield format_plural(
+                "%(count)s binding will also be deleted.",
+                "%(count)s bindings will also be deleted.",
+                bindings,
+            )
+    if "replay" not in cluster.unsupported_capabilities and (
+        not (histories := cluster.histories()) or _has_history(histories, queues)
+    ):
+        yield _("The message history will also be deleted and can no longer be replayed.")
+
+
+def _total_size(queues: Sequence[Queue]) -> str:
+    """Format the total size of the messages in ``queues``, or "size unknown" if the broker has not reported it."""
+    is_known = all(queue.bytes is not None for queue in queues if queue.messages)
+    return size(sum(queue.bytes or 0 for queue in queues)) if is_known else _("size unknown")
+
+
+def _has_history(histories: Histories, queues: Sequence[Queue]) -> bool:
+    with_history = histories.limits_by_queue()
+    return any(queue.key in with_history for queue in queues)
+
+
+def _delete_warnings(queues: Sequence[Queue]) -> Iterator[str]:
+    if any(queue.consumers is None or queue.publish_rate is None for queue in queues):
+        yield _("The broker's statistics are incomplete. Clients may be publishing or consuming right now.")
+    if consumers := sum(queue.consumers or 0 for queue in queues):
+        yield format_plural(
+            "%(count)s consumer will be canceled. Its client must handle the cancellation.",
+            "%(count)s consumers will be canceled. Their clients must handle the cancellation.",
+            consumers,
+        )
+    if any(queue.publish_rate for queue in queues):
+        yield _(
+            "Clients are publishing to it now. Their messages will be unroutable, and will be "
+            "dropped or returned."
+        )
+
+
+class TransferLeadershipParameters(QueuesParameters):
+    target: Name | None = Field(
+        default=None,
+        description="Node of the new leaders. Default: the most up-to-date follower of each queue.",
+    )
+
+
+class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
+    """Transfers the leadership of the selected queues to ``target``, or to their most up-to-date followers."""
+
+    name: ClassVar[str] = "transfer-leadership"
+    title = gettext_lazy("Transfer leadership")
+    parameter_model = TransferLeadershipParameters
+    required_capability = "transfer_leadership"
+    progress_message = gettext_lazy("transferring leadership of %s")
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: TransferLeadershipParameters
+    ) -> Plan[TransferLeadershipParameters]:
+        keys, target = queue_keys(params), params.target or None
+        queues, missing = lookup_queues(cluster, keys)
+        moving = [queue for queue in queues if can_transfer(queue, target)]
+        resolved = params.with_queues([queue.key for queue in moving] or keys).replace(target=target)
+        basis = {**plan_basis(moving), "leaders": [queue.leader for queue in moving]}
+        if not moving:
+            raise PreconditionFailed(
+                _("None of the selected queues has another replica that can become leader.")
+            )
+        lines = [
+            format_plural(
+                "Leadership of %(count)s queue will be transferred.",
+                "Leadership of %(count)s queues will be transferred.",
+                len(moving),
+            ),
+            _describe_transfers(moving, target),
+            _(
+                "Each queue pauses confirms and deliveries briefly, usually for less than 100 ms. Clients "
+                "stay connected and no messages are lost."
+            ),
+        ]
+        warnings = list(missing_queue_warnings(missing))
+        if skipped := [queue for queue in queues if queue not in moving]:
+            warnings.append(
+                _("Skipped because they have no eligible follower or are already led by the target: %s.")
+                % format_queue_names(skipped)
+            )
+        return Plan(tuple(lines), tuple(warnings), basis, resolved)
+
+    def prepare_action(self, cluster: Cluster, params: TransferLeadershipParameters) -> Action:
+        def transfer(key: QueueKey) -> Effect:
+            return Effect(evidence=cluster.transfer_leadership(*key, params.target).source)
+
+        return transfer
+
+    def check(
+        self, cluster: Cluster, params: TransferLeadershipParameters, key: QueueKey, evidence: Any
+    ) -> str:
+        return leadership_problem(cluster, key, source=evidence, target=params.target)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = ngettext(
+            "Transferred leadership of %(count)s queue.",
+            "Transferred leadership of %(count)s queues.",
+            result["done"],
+        )
+        return text % {"count": f"{result['done']:,}"}
+
+
+def can_transfer(queue: Queue, target: str | None) -> bool:
+    """Return whether a follower of ``queue`` (on node ``target``, if given) can become its leader."""
+    if not queue.replicated or queue.leader is None:
+        return False
+    nodes = [replica.node for replica in leader_candidates(queue)]
+    return target in nodes if target else bool(nodes)
+
+
+def _describe_transfers(moving: list[Queue], target: str | None) -> str:
+    before = Counter(queue.leader or "" for queue in moving)
+    counts_by_node = ", ".join(f"{node} {count:,}" for node, count in sorted(before.items()))
+    if target:
+        return _("Leadership will move to %(target)s from: %(nodes)s.") % {
+            "target": target,
+            "nodes": counts_by_node,
+        }
+    return (
+        _("Each queue's most up-to-date follower will become its leader. Current leaders: %s.")
+        % counts_by_node
+    )

@@ -1,0 +1,94 @@
+"""The retention settings page and its dialog."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import partialmethod
+from typing import Any, ClassVar, Final
+
+from django.http import QueryDict
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from brokers.features.retention.operations import RULES, SetRetention, retention_periods, shortened_kinds
+from brokers.framework.live.state import State
+from brokers.framework.operations.base import OperationType
+from brokers.framework.ui.form_values import parse_whole_number
+from brokers.framework.ui.settings_base import AccessControlView, BaseSettingsPage
+from brokers.utils.authorization import MANAGE
+
+TIME_UNITS: Final = {
+    "days": (gettext_lazy("days"), 86_400),
+    "hours": (gettext_lazy("hours"), 3600),
+    "minutes": (gettext_lazy("minutes"), 60),
+}
+"""Each unit's label and length in seconds, largest first."""
+MAX_RETENTION_VALUE: Final = 1_000_000
+
+
+class RetentionPage(BaseSettingsPage):
+    template = "retention/page.html"
+    permission = MANAGE
+    partials = ("retention/_retention.html",)
+
+    def context(self, state: State) -> dict[str, Any]:
+        periods = retention_periods()
+        return {"rows": [{"rule": rule, "period": periods[kind]} for kind, rule in RULES.items()]}
+
+
+class SetRetentionView(AccessControlView):
+    """Change retention periods. Shortening one deletes data, so it requires a typed confirmation."""
+
+    kind: ClassVar[OperationType] = SetRetention()
+    confirm_label = gettext_lazy("Save")
+    title = gettext_lazy("Edit retention periods")
+    parent = ("settings-retention",)
+    fields_template = "retention/_fields.html"
+    has_live_preview = True
+
+    def is_submitted(self, form: QueryDict) -> bool:
+        return any(kind in form for kind in RULES)
+
+    def _period(self, kind: str, form: QueryDict) -> int | None:
+        """Return the period of ``kind`` in seconds, or None if its input is empty."""
+        number = parse_whole_number(form.get(kind, ""), str(RULES[kind].title), MAX_RETENTION_VALUE)
+        return (
+            None if number is None else number * TIME_UNITS[_validate_unit(form.get(f"{kind}-unit", ""))][1]
+        )
+
+    clean_samples_1s = partialmethod(_period, "samples_1s")
+    clean_samples_10s = partialmethod(_period, "samples_10s")
+    clean_samples_1m = partialmethod(_period, "samples_1m")
+    clean_samples_10m = partialmethod(_period, "samples_10m")
+    clean_exports = partialmethod(_period, "exports")
+    clean_events = partialmethod(_period, "events")
+
+    def extra_context(self, form: QueryDict) -> dict[str, Any]:
+        rows = []
+        for kind, time in retention_periods().items():
+            number, unit = _to_largest_unit(time)
+            displayed = form.get(kind, str(number))
+            rows.append((kind, RULES[kind], displayed, form.get(f"{kind}-unit", unit)))
+        return {"rows": rows, "units": [(unit, label) for unit, (label, _seconds) in TIME_UNITS.items()]}
+
+    def confirmation_text(self, form: QueryDict) -> str:
+        try:
+            changes = self.parameters(form).changes()
+        except ValueError:
+            return ""
+        before = retention_periods()
+        after = before | {kind: timedelta(seconds=seconds) for kind, seconds in changes.items()}
+        return "delete" if shortened_kinds(before, after) else ""
+
+
+def _validate_unit(name: str) -> str:
+    if name not in TIME_UNITS:
+        raise ValueError(_("%.40s is not a valid time unit.") % name)
+    return name
+
+
+def _to_largest_unit(time: timedelta) -> tuple[int, str]:
+    """Express a duration as a whole number of the largest possible unit."""
+    seconds = int(time.total_seconds())
+    unit = next((unit for unit, (_label, length) in TIME_UNITS.items() if seconds % length == 0), "minutes")
+    return seconds // TIME_UNITS[unit][1], unit

@@ -1,0 +1,649 @@
+"""Operations on exchanges, bindings, policies and delayed messages."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Final, Literal
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import NotFound
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.dead_letters import MessageSelector
+from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Binding, Exchange, Policy
+from brokers.adapters.listing import Query, all_rows
+from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
+from brokers.framework.operations.base import (
+    READS_CLUSTER,
+    WRITES_CLUSTER,
+    BackgroundOperation,
+    Job,
+    OperationType,
+    Plan,
+    PreconditionFailed,
+    QueueOperation,
+    Report,
+    Step,
+)
+from brokers.framework.operations.bulk import describe_queues
+from brokers.framework.operations.parameters import (
+    Internal,
+    JsonObject,
+    Name,
+    NonNegativeInt,
+    P,
+    Positions,
+    QueueParameters,
+    VHostParameters,
+)
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, still_exists
+from brokers.framework.operations.routing_access import forwards_messages
+from brokers.utils import plurals
+from brokers.utils.authorization import CLUSTER, Access
+from brokers.utils.formatting import duration
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
+from brokers.utils.translatable import gettext as _
+
+
+class ExchangeParameters(QueueParameters):
+    name: Name = Field(title=gettext_noop("Name"), description="Name of the exchange.")
+
+
+class DeclareExchangeParameters(ExchangeParameters):
+    type: Name = Field(
+        title=gettext_noop("Type"), description="Exchange type, such as direct, fanout, topic or headers."
+    )
+    durable: bool = Field(default=True, description="Keep the exchange across cluster restarts.")
+    auto_delete: bool = Field(
+        default=False,
+        title=gettext_noop("Auto-delete when the last binding is removed"),
+        description="Delete the exchange when its last binding is removed.",
+    )
+    internal: bool = Field(
+        default=False,
+        title=gettext_noop("Internal (receives messages only from other exchanges)"),
+        description="Accept messages only from other exchanges.",
+    )
+    arguments: JsonObject = Field(default={}, description="Exchange arguments, such as alternate-exchange.")
+
+
+class BindingParameters(VHostParameters):
+    source: Name = Field(description="Name of the source exchange.")
+    destination_type: Literal["queue", "exchange"] = Field(
+        title=gettext_noop("Destination type"), description="Type of the destination."
+    )
+    destination: Name = Field(
+        title=gettext_noop("Destination name"), description="Name of the destination queue or exchange."
+    )
+    routing_key: Name = Field(title=gettext_noop("Routing key"), description="Routing key of the binding.")
+    arguments: JsonObject = Field(
+        default={}, title=gettext_noop("Arguments"), description="Binding arguments, for headers exchanges."
+    )
+
+    @property
+    def binding(self) -> Binding:
+        return Binding(
+            self.vhost, self.source, self.destination_type, self.destination, self.routing_key, self.arguments
+        )
+
+
+class PolicyParameters(VHostParameters):
+    name: Name = Field(title=gettext_noop("Name"), description="Name of the policy.")
+    operator: bool = Field(
+        default=False,
+        title=gettext_noop("Operator policy (sets upper limits that other policies cannot exceed)"),
+        description="Use an operator policy.",
+    )
+
+
+class SetPolicyParameters(PolicyParameters):
+    pattern: str | None = Field(
+        default=None,
+        description="Regular expression for queue and exchange names. Required for a new policy.",
+    )
+    definition: JsonObject | None = Field(default=None, description="Policy keys to set. Null removes a key.")
+    apply_to: Name | None = Field(
+        default=None, description="Objects that the policy applies to, such as all, queues or exchanges."
+    )
+    priority: int | None = Field(
+        default=None,
+        title=gettext_noop("Priority"),
+        description="Priority of the policy. The highest matching priority wins.",
+    )
+
+    @property
+    def policy(self) -> Policy:
+        """The ``Policy`` to store. Valid only after ``plan()`` has filled in the omitted fields."""
+        return Policy(**self.public_values())
+
+
+def _find_exchange(cluster: Cluster, params: ExchangeParameters) -> Exchange | None:
+    try:
+        return cluster.topology().exchange(params.vhost, params.name)
+    except NotFound:
+        return None
+
+
+def _find_binding(cluster: Cluster, params: BindingParameters) -> Binding | None:
+    binding, topology = params.binding, cluster.topology()
+    to = (binding.kind, binding.destination)
+    try:
+        bindings = all_rows(
+            lambda query: topology.bindings(binding.vhost, source=binding.source, destination=to, query=query)
+        )
+    except NotFound:  # An auto-delete exchange is deleted with its last binding.
+        return None
+    return binding if binding in bindings else None
+
+
+def _find_policy(policies: Iterable[Policy], params: PolicyParameters) -> Policy | None:
+    key = (params.name, params.operator)
+    return next((policy for policy in policies if (policy.name, policy.operator) == key), None)
+
+
+class TopologyOperation(OperationType[P]):
+    """An operation on an exchange, a binding or a policy."""
+
+    access = WRITES_CLUSTER
+    required_capability = "change_topology"
+    verify_timeout_s = METADATA_TIMEOUT_S
+
+
+class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
+    """Declares a new exchange."""
+
+    name: ClassVar[str] = "declare-exchange"
+    title = gettext_lazy("Declare exchange")
+    parameter_model = DeclareExchangeParameters
+    target_template = "{name}"
+
+    def extra_access(self, row: models.Cluster, params: DeclareExchangeParameters) -> Iterator[Access]:
+        if forwards_messages(params.arguments):
+            yield READS_CLUSTER
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: DeclareExchangeParameters
+    ) -> Plan[DeclareExchangeParameters]:
+        if _find_exchange(cluster, params) is not None:
+            raise PreconditionFailed(_("Exchange %s already exists. Choose another name.") % params.name)
+        lines = (
+            _("Exchange %(name)s of type %(type)s will be declared.")
+            % {"name": params.name, "type": params.type},
+            _("Until it has a binding, messages published to it are unroutable and dropped."),
+        )
+        return Plan(lines, (), params.public_values(), params)
+
+    def run(self, cluster: Cluster, params: DeclareExchangeParameters, report: Report) -> dict[str, Any]:
+        cluster.topology().declare_exchange(Exchange(**params.public_values()))
+        return {"vhost": params.vhost, "name": params.name}
+
+    def verify_result(
+        self, cluster: Cluster, params: DeclareExchangeParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return differences(params.name, _find_exchange(cluster, params), params.public_values())
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Declared exchange %s.") % (result["name"],)
+
+
+class DeleteExchange(TopologyOperation[ExchangeParameters]):
+    """Deletes an exchange and its bindings."""
+
+    name: ClassVar[str] = "delete-exchange"
+    title = gettext_lazy("Delete exchange")
+    parameter_model = ExchangeParameters
+    target_template = "{name}"
+    irreversible = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: ExchangeParameters
+    ) -> Plan[ExchangeParameters]:
+        vhost, name = params.vhost, params.name
+        exchange = cluster.topology().exchange(vhost, name)
+        basis = {"from": exchange.bindings_from, "to": exchange.bindings_to}
+        if exchange.predeclared:
+            raise PreconditionFailed(_("%s is a predeclared exchange and cannot be deleted.") % name)
+        bindings = exchange.bindings_from + exchange.bindings_to
+        lines = [
+            _("Exchange %s will be deleted.") % name,
+            ngettext("%s binding will also be deleted.", "%s bindings will also be deleted.", bindings)
+            % f"{bindings:,}",
+            _("Publishing to it will close the client's channel (404) until the exchange is declared again."),
+            _("Messages that are already in queues are not affected."),
+        ]
+        warnings = _dependency_warnings(cluster, vhost, name)
+        if (
+            exchange.type == DELAYED_MESSAGE
+            and (lost := cluster.messages().delayed_summary((vhost, name)).messages) != 0
+        ):
+            basis["waiting"] = True
+            warnings.insert(0, _delayed_loss_warning(lost))
+        return Plan(tuple(lines), tuple(warnings), basis, params)
+
+    def run(self, cluster: Cluster, params: ExchangeParameters, report: Report) -> dict[str, Any]:
+        cluster.topology().delete_exchange(params.vhost, params.name)
+        return {"name": params.name}
+
+    def verify_result(
+        self, cluster: Cluster, params: ExchangeParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(params.name, _find_exchange(cluster, params))
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Deleted exchange %s.") % (result["name"],)
+
+
+def _delayed_loss_warning(messages: int | None) -> str:
+    if messages is None:
+        return _("Its delayed messages will be lost. This broker does not report how many there are.")
+    return ngettext(
+        "%s delayed message will be lost.",
+        "%s delayed messages will be lost.",
+        messages,
+    ) % (f"{messages:,}",)
+
+
+def _dependency_warnings(cluster: Cluster, vhost: str, name: str) -> list[str]:
+    """Return warnings about uses of the exchange as a dead-letter or alternate exchange."""
+    queues = [
+        queue
+        for queue in cluster.snapshot().queues
+        if queue.vhost == vhost and queue.dead_letter_exchange == name
+    ]
+    warnings = []
+    if queues:
+        warnings.append(
+            ngettext(
+                "%s queue uses it as its dead-letter exchange. Its dead letters would be lost.",
+                "%s queues use it as their dead-letter exchange. Their dead letters would be lost.",
+                len(queues),
+            )
+            % f"{len(queues):,}"
+        )
+    others = cluster.topology().exchanges(Query(vhost=vhost, count=1000)).rows
+    if dependents := [other.name for other in others if other.alternate == name]:
+        warnings.append(_("It is the alternate exchange of %s.") % ", ".join(dependents[:5]))
+    return warnings
+
+
+class Bind(TopologyOperation[BindingParameters]):
+    """Binds a queue or an exchange to an exchange."""
+
+    name: ClassVar[str] = "bind"
+    title = gettext_lazy("Bind")
+    access = Access(reads=(CLUSTER,), writes=(CLUSTER,))  # a binding copies messages meant for any queue
+    success_message = gettext_noop("Bound %(destination)s to %(source)s.")
+    parameter_model = BindingParameters
+    target_template = "{source} → {destination}"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: BindingParameters
+    ) -> Plan[BindingParameters]:
+        values = {"source": params.source, "to": params.destination, "key": params.routing_key}
+        lines = [
+            _("Matching messages published to %(source)s will also be routed to %(to)s.") % values,
+            _("Messages that were published earlier are not affected."),
+        ]
+        return Plan(tuple(lines), (), params.public_values(), params)
+
+    def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
+        cluster.topology().bind(params.binding)
+        return {"source": params.source, "destination": params.destination}
+
+    def verify_result(
+        self, cluster: Cluster, params: BindingParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return differences(self.target(params), _find_binding(cluster, params), {})
+
+
+class Unbind(TopologyOperation[BindingParameters]):
+    """Removes a binding."""
+
+    name: ClassVar[str] = "unbind"
+    title = gettext_lazy("Unbind")
+    success_message = gettext_noop("Unbound %(destination)s from %(source)s.")
+    parameter_model = BindingParameters
+    target_template = "{source} → {destination}"
+    irreversible = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: BindingParameters
+    ) -> Plan[BindingParameters]:
+        values = {"source": params.source, "to": params.destination, "key": params.routing_key}
+        lines = [
+            _("Messages with routing key “%(key)s” will no longer be routed from %(source)s to %(to)s.")
+            % values
+            if params.routing_key
+            else _("This binding will no longer route messages from %(source)s to %(to)s.") % values,
+            _("Messages that are already in queues are not affected."),
+        ]
+        binding_count = (
+            cluster.topology().bindings(params.vhost, source=params.source, query=Query(count=2)).total
+        )
+        warnings = (
+            [
+                _("This is the last binding of %s. All messages published to it would be dropped.")
+                % params.source
+            ]
+            if binding_count == 1
+            else []
+        )
+        return Plan(tuple(lines), tuple(warnings), params.public_values(), params)
+
+    def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
+        cluster.topology().unbind(params.binding)
+        return {"source": params.source, "destination": params.destination}
+
+    def verify_result(
+        self, cluster: Cluster, params: BindingParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(self.target(params), _find_binding(cluster, params))
+
+
+MAX_LISTED_NAMES: Final = 5
+
+
+class SetPolicy(TopologyOperation[SetPolicyParameters]):
+    """Creates or updates a policy. An update keeps every parameter and definition key that is omitted.
+
+    A definition key with the value None is removed.
+    """
+
+    name: ClassVar[str] = "set-policy"
+    title = gettext_lazy("Set policy")
+    parameter_model = SetPolicyParameters
+    target_template = "{name}"
+
+    def extra_access(self, row: models.Cluster, params: SetPolicyParameters) -> Iterator[Access]:
+        if forwards_messages(params.definition):
+            yield READS_CLUSTER
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: SetPolicyParameters
+    ) -> Plan[SetPolicyParameters]:
+        policies = cluster.topology().policies(params.vhost)
+        before = _find_policy(policies, params)
+        params = _merge_policy(before, params)
+        try:
+            re.compile(params.policy.pattern)
+        except re.error as error:
+            raise PreconditionFailed(_("The pattern is not a valid regular expression: %s") % error) from None
+        policy = params.policy
+        others = [p for p in policies if p is not before]
+        matcher = cluster.topology().policy_matcher()
+        matching = matching_queues(matcher, policy, cluster.snapshot().queues)
+        competing = [p for p in others if p.operator == policy.operator and p.priority >= policy.priority]
+        losses = predict_losses(matcher, matching, policies, [*others, policy])
+        return Plan(
+            tuple(_policy_lines(params, before, [queue.name for queue in matching])),
+            (*_loss_warnings(losses), *_policy_warnings(params, bool(matching), competing)),
+            {**params.public_values(), "before": str(before), "loses": bool(losses)},
+            params,
+        )
+
+    def run(self, cluster: Cluster, params: SetPolicyParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().set_policy(params.policy)
+        return {"name": params.name}
+
+    def verify_result(
+        self, cluster: Cluster, params: SetPolicyParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        stored = _find_policy(cluster.topology().policies(params.vhost), params)
+        return differences(params.name, stored, params.public_values())
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Saved policy %s.") % (result["name"],)
+
+
+def _merge_policy(before: Policy | None, params: SetPolicyParameters) -> SetPolicyParameters:
+    """Return the complete parameters of the policy that results from applying ``params`` to ``before``."""
+    if before is None and params.pattern is None:
+        raise PreconditionFailed(
+            _("The policy %s does not exist. Specify a pattern to create it.") % params.name
+        )
+    base = before or Policy(params.vhost, params.name, "")
+    merged = {**base.definition, **(params.definition or {})}
+    definition = {key: value for key, value in merged.items() if value is not None}
+    if not definition:
+        raise PreconditionFailed(
+            _("The definition of policy %s would be empty. Set at least one key.") % params.name
+        )
+    return params.replace(
+        pattern=base.pattern if params.pattern is None else params.pattern,
+        apply_to=base.apply_to if params.apply_to is None else params.apply_to,
+        priority=base.priority if params.priority is None else params.priority,
+        definition=definition,
+    )
+
+
+def _policy_lines(
+    params: SetPolicyParameters, before: Policy | None, queue_names: Sequence[str]
+) -> Iterator[str]:
+    values = {
+        "name": params.name,
+        "settings": ", ".join(f"{k}: {v}" for k, v in params.policy.definition.items()),
+    }
+    if before is not None:
+        yield _("Policy %(name)s will be updated to set %(settings)s.") % values
+        if removed := [key for key in before.definition if key not in params.policy.definition]:
+            yield _("These keys will be removed: %s.") % ", ".join(removed)
+    else:
+        yield _("Policy %(name)s will be created with %(settings)s.") % values
+    if params.apply_to == "exchanges":
+        return
+    names = ", ".join(queue_names[:MAX_LISTED_NAMES]) + (" …" if len(queue_names) > MAX_LISTED_NAMES else "")
+    yield format_plural(
+        "Its pattern currently matches %(count)s queue: %(names)s.",
+        "Its pattern currently matches %(count)s queues: %(names)s.",
+        len(queue_names),
+        names=names or _("none"),
+    )
+
+
+def _policy_warnings(
+    params: SetPolicyParameters, matches: bool, competing: Sequence[Policy]
+) -> Iterator[str]:
+    if not matches and params.apply_to != "exchanges":
+        yield _("The pattern matches no existing queue. It may match queues that are declared later.")
+    if competing and not params.operator:
+        yield _(
+            "These policies take precedence where they also match: %s. Only the policy with the "
+            "highest priority applies to a queue."
+        ) % (", ".join(policy.name for policy in competing[:MAX_LISTED_NAMES]))
+
+
+def _loss_warnings(losses: Sequence[PredictedLoss]) -> Iterator[str]:
+    """Yield warnings about the messages and queues that a policy change would remove."""
+    if dropping := [loss for loss in losses if loss.dropped]:
+        count = sum(loss.dropped for loss in dropping)
+        yield format_plural(
+            "%(count)s message in %(queues)s exceeds the limit and will be dropped immediately.",
+            "%(count)s messages in %(queues)s exceed the limit and will be dropped immediately, oldest first.",
+            count,
+            queues=describe_queues([loss.queue for loss in dropping]),
+        )
+    if expiring := [loss for loss in losses if loss.expired]:
+        count = sum(loss.expired for loss in expiring)
+        yield format_plural(
+            "%(count)s message in %(queues)s will expire immediately: it is %(age)s old.",
+            "Up to %(count)s messages in %(queues)s will expire immediately: the oldest is %(age)s old.",
+            count,
+            queues=describe_queues([loss.queue for loss in expiring]),
+            age=duration(max(loss.queue.oldest_age or 0 for loss in expiring)),
+        )
+    if dead_lettering := [loss.queue for loss in (*dropping, *expiring) if loss.dead_lettered]:
+        yield _("The messages in %s will be dead-lettered.") % describe_queues(
+            list(dict.fromkeys(dead_lettering))
+        )
+    if unused := [loss for loss in losses if loss.unused_for is not None]:
+        yield _(
+            "%(queues)s (no consumers, %(messages)s) will be deleted once unused for %(time)s, possibly "
+            "immediately."
+        ) % {
+            "queues": describe_queues([loss.queue for loss in unused]),
+            "messages": plurals.messages(sum(loss.queue.messages or 0 for loss in unused)),
+            "time": duration(min(loss.unused_for or 0 for loss in unused)),
+        }
+
+
+class DeletePolicy(TopologyOperation[PolicyParameters]):
+    """Deletes a policy or an operator policy."""
+
+    name: ClassVar[str] = "delete-policy"
+    title = gettext_lazy("Delete policy")
+    parameter_model = PolicyParameters
+    target_template = "{name}"
+    irreversible = True
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: PolicyParameters) -> Plan[PolicyParameters]:
+        policies = cluster.topology().policies(params.vhost)
+        policy = _find_policy(policies, params)
+        if policy is None:
+            raise PreconditionFailed(_("Policy %s does not exist.") % params.name)
+        lines = [
+            format_plural(
+                "The policy applies to %(count)s queue. The next matching policy, if any, will replace it.",
+                "The policy applies to %(count)s queues. The next matching policy, if any, will replace it.",
+                policy.queues,
+            ),
+            _("Its settings (%s) will stop applying immediately.") % ", ".join(policy.definition),
+        ]
+        matcher = cluster.topology().policy_matcher()
+        matching = matching_queues(matcher, policy, cluster.snapshot().queues)
+        losses = predict_losses(matcher, matching, policies, [p for p in policies if p is not policy])
+        basis = {"policy": str(policy), "loses": bool(losses)}
+        return Plan(tuple(lines), tuple(_loss_warnings(losses)), basis, params)
+
+    def run(self, cluster: Cluster, params: PolicyParameters, report: Report) -> dict[str, Any]:
+        cluster.administration().delete_policy(params.vhost, params.name, operator=params.operator)
+        return {"name": params.name}
+
+    def verify_result(
+        self, cluster: Cluster, params: PolicyParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        return still_exists(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Deleted policy %s.") % (result["name"],)
+
+
+MAX_BATCH_MESSAGES: Final = 2000
+
+
+class DelayedMessagesParameters(ExchangeParameters):
+    positions: Positions | None = Field(
+        default=None, description="Positions of the messages. Default: all messages."
+    )
+    until: NonNegativeInt | None = Field(
+        default=None, description="Select only the messages before this position."
+    )
+    count: Internal[int] = Field(default=0, description="Number of selected messages.")
+
+    @property
+    def selection(self) -> MessageSelector:
+        return MessageSelector(self.until or 0, None if self.positions is None else tuple(self.positions))
+
+
+class ReleaseDelayed(
+    QueueOperation[DelayedMessagesParameters], BackgroundOperation[DelayedMessagesParameters]
+):
+    """Routes messages in a delayed exchange immediately, without waiting for their delay."""
+
+    name: ClassVar[str] = "release-delayed"
+    title = gettext_lazy("Release delayed messages")
+    access = WRITES_CLUSTER
+    parameter_model = DelayedMessagesParameters
+    can_be_partial = True
+    verify_timeout_s = 5.0
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters
+    ) -> Plan[DelayedMessagesParameters]:
+        delayed = cluster.messages().delayed_summary((params.vhost, params.name))
+        positions, until = params.positions, min(params.until or delayed.end, delayed.end)
+        count = delayed.messages or 0 if positions is None else len(positions)
+        resolved = params.replace(until=until, count=count)
+        if delayed.unreadable_reason or not count:
+            raise PreconditionFailed(delayed.unreadable_reason or _("This exchange has no delayed messages."))
+        lines, warnings = self.describe(plurals.messages(count), params.name)
+        return Plan(lines, warnings, {"until": until}, resolved)
+
+    def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the description and the warnings that the user sees before confirming the operation."""
+        return (
+            (
+                _("%(messages)s waiting in %(exchange)s will be routed immediately.")
+                % {"messages": messages, "exchange": exchange},
+                _("Messages published from now on are delayed as usual."),
+            ),
+            (_("Consumers will receive the messages earlier than their publishers intended."),),
+        )
+
+    def steps(
+        self, cluster: Cluster, job: Job[DelayedMessagesParameters]
+    ) -> Generator[Step, None, dict[str, Any]]:
+        params = job.params
+        selection = params.selection
+        position: int | None = job.cursor.get("at", 0)
+        done, left = job.cursor.get("done", 0), job.cursor.get("left", 0)
+        while position is not None:
+            batch = cluster.messages().release_delayed(
+                (params.vhost, params.name),
+                selection,
+                position,
+                job.batch_size(MAX_BATCH_MESSAGES),
+                discard=self.irreversible,
+            )
+            position, done, left = batch.next_position, done + batch.count, left + sum(batch.skipped.values())
+            yield Step({"at": position, "done": done, "left": left}, done + left, params.count, batch.count)
+        return {"done": done, "left": left}
+
+    def verify_result(
+        self, cluster: Cluster, params: DelayedMessagesParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        exchange, waiting = (params.vhost, params.name), 0
+        position: int | None = 0
+        while position is not None:
+            page = cluster.messages().peek_delayed(
+                exchange, params.selection, position, MAX_BATCH_MESSAGES, 0
+            )
+            position, waiting = page.next_position, waiting + len(page.messages)
+        if waiting:
+            yield _("%(queue)s still holds %(messages)s of the selection.") % {
+                "queue": params.name,
+                "messages": plurals.messages(waiting),
+            }
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        done, left = result.get("done", 0), result.get("left", 0)
+        text = ngettext("Released %s message.", "Released %s messages.", done) % f"{done:,}"
+        if left:
+            text += " " + ngettext(
+                "%s message is still in flight and will be routed automatically.",
+                "%s messages are still in flight and will be routed automatically.",
+                left,
+            ) % (f"{left:,}",)
+        return text
+
+
+class DiscardDelayed(ReleaseDelayed):
+    """Discards messages that are waiting in a delayed exchange."""
+
+    name: ClassVar[str] = "discard-delayed"
+    title = gettext_lazy("Discard delayed messages")
+    irreversible = True
+
+    def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        return (
+            (
+                _("%(messages)s waiting in %(exchange)s will be discarded.")
+                % {"messages": messages, "exchange": exchange},
+                _("Messages published from now on are not affected."),
+            ),
+            (_("Discarded messages are never delivered."),),
+        )
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return plurals.discarded(result.get("done", 0))

@@ -1,0 +1,330 @@
+"""Operations that pause and resume the deliveries of queues."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Any, ClassVar, Final, TypeVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.traffic_control import MAX_RATE, MIN_RATE
+from brokers.adapters.types import Capability, DeliveryGate, Queue, QueueKey
+from brokers.framework.operations.base import Plan, PreconditionFailed
+from brokers.framework.operations.bulk import (
+    MAX_BULK_QUEUES,
+    Action,
+    BulkOperation,
+    Effect,
+    QueuesParameters,
+    describe_queues,
+    lookup_queues,
+    missing_queue_warnings,
+    plan_basis,
+    queue_keys,
+    with_current_counts,
+)
+from brokers.framework.operations.cluster_checks import format_queue_names
+from brokers.framework.operations.parameters import Internal, Name, QueueKeys
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S
+from brokers.utils import plurals
+from brokers.utils.formatting import duration, rate_limit
+from brokers.utils.name_pattern import matcher
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy, gettext_noop
+
+MAX_PAUSE_S: Final = 30 * 86_400
+MAX_REASON_CHARS: Final = 300
+
+DeliveryRate = Annotated[float, Field(ge=MIN_RATE, le=MAX_RATE, allow_inf_nan=False)]
+
+
+class SelectionParameters(QueuesParameters):
+    queues: QueueKeys = Field(default=[], description="Queues, as pairs of virtual host and name.")
+    pattern: Name = Field(
+        default="",
+        description="Only queues whose name matches one of these comma-separated patterns, with * and ? as "
+        "wildcards. If no queues are listed, all queues are searched.",
+    )
+    in_vhost: Name = Field(default="", description="Only queues in this virtual host.")
+
+
+Selection = TypeVar("Selection", bound=SelectionParameters)
+
+
+class TrafficControlOperation(BulkOperation[Selection]):
+    """An operation on the deliveries of queues that are listed or that match a pattern."""
+
+    required_capability: ClassVar[Capability | None] = "control_traffic"
+    verify_timeout_s = METADATA_TIMEOUT_S
+
+
+class PauseParameters(SelectionParameters):
+    duration: Annotated[int, Field(ge=1, le=MAX_PAUSE_S)] | None = Field(
+        default=None,
+        title=gettext_noop("Duration"),
+        description="Seconds after which deliveries resume automatically. Default: until they are resumed.",
+    )
+    resume_rate: DeliveryRate | None = Field(
+        default=None,
+        title=gettext_noop("Rate limit after the pause"),
+        description="Max messages per second for each queue after the duration, until its backlog is gone.",
+    )
+    paused_by: Internal[str] = Field(default="", description="Name of the user, which the queue reports.")
+    pause_reason: Internal[str] = Field(default="", description="Reason that the queue reports.")
+
+
+class PauseQueues(TrafficControlOperation[PauseParameters]):
+    """Pauses the deliveries of the selected queues, indefinitely or for a duration."""
+
+    name: ClassVar[str] = "pause-queue"
+    title = gettext_lazy("Pause deliveries")
+    parameter_model = PauseParameters
+    progress_message = gettext_lazy("pausing %s")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: PauseParameters) -> Plan[PauseParameters]:
+        if params.resume_rate is not None and params.duration is None:
+            raise PreconditionFailed(
+                _(
+                    "A rate limit after the pause needs a duration. Choose one, or set the limit when you resume."
+                )
+            )
+        selected, missing = _select_queues(cluster, params)
+        queues = [queue for queue in selected if _is_controllable(queue)]
+        skipped = list(_skip_warnings(selected))
+        if not queues:
+            raise PreconditionFailed(skipped[0])
+        return Plan(
+            tuple(_pause_lines(queues, params)),
+            (*_pause_warnings(cluster, queues, params), *skipped, *missing_queue_warnings(missing)),
+            plan_basis(queues),
+            params.with_queues([queue.key for queue in queues]),
+        )
+
+    def with_requester(self, params: PauseParameters, username: str, reason: str) -> PauseParameters:
+        return params.replace(paused_by=username, pause_reason=reason[:MAX_REASON_CHARS])
+
+    def prepare_action(self, cluster: Cluster, params: PauseParameters) -> Action:
+        control = cluster.traffic_control()
+
+        def pause(key: QueueKey) -> Effect:
+            queue = control.pause(
+                key,
+                by=params.paused_by,
+                reason=params.pause_reason,
+                duration_s=params.duration,
+                resume_rate=params.resume_rate,
+            )
+            return Effect(evidence=_gate_of(queue).paused_until)
+
+        return pause
+
+    def check(self, cluster: Cluster, params: PauseParameters, key: QueueKey, evidence: Any) -> str:
+        gate = _gate_of(cluster.recount(Queue(*key)))
+        if gate.paused is None:
+            has_ended = evidence is not None and evidence <= time.time()
+            return "" if has_ended else _("%s is not paused.") % queue_name(*key)
+        actual = gate.paused_by, gate.pause_reason, gate.paused_until is None
+        if actual != (params.paused_by, params.pause_reason, params.duration is None):
+            return _("%s has a different pause than the one requested.") % queue_name(*key)
+        return ""
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Paused %s.") % plurals.queues(result["done"])
+
+
+def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[str]:
+    values = {"queues": describe_queues(queues), "time": duration(params.duration)}
+    if params.duration is None:
+        yield _("Deliveries from %(queues)s will stop until you resume them.") % values
+    else:
+        yield _("Deliveries from %(queues)s will stop for %(time)s, and then resume automatically.") % values
+    if params.resume_rate is not None:
+        yield _rate_line(params.resume_rate)
+    yield _("Consumers stay connected and can settle their unacked messages. Publishing continues.")
+    if params.duration is None:
+        yield _("Backlog alerts are suspended. By default, a forgotten pause raises an alert after an hour.")
+    else:
+        yield _("Backlog alerts are suspended during the pause.")
+
+
+def _pause_warnings(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[str]:
+    behaviors = cluster.topology().behaviors(queues)
+    if expiring := [
+        queue for queue in queues if _can_expire(queue, behaviors[queue.key].ttl, params.duration)
+    ]:
+        yield _("Messages can expire during the pause, because of the message TTL of: %s.") % (
+            format_queue_names(expiring)
+        )
+    if bounded := [queue for queue in queues if behaviors[queue.key].is_bounded]:
+        yield _("Messages are dropped or rejected if the backlog reaches the length limit of: %s.") % (
+            format_queue_names(bounded)
+        )
+    if paused := [queue for queue in queues if queue.is_paused]:
+        yield _("This replaces the current pause of: %s.") % format_queue_names(paused)
+
+
+def _can_expire(queue: Queue, ttl_ms: int | None, duration_s: int | None) -> bool:
+    if ttl_ms is None:
+        return False
+    return duration_s is None or 1000 * (duration_s + (queue.oldest_age or 0)) >= ttl_ms
+
+
+class ResumeParameters(SelectionParameters):
+    delivery_rate: DeliveryRate | None = Field(
+        default=None,
+        title=gettext_noop("Rate limit"),
+        description="Max messages per second for each queue, until its backlog is gone. Default: no limit.",
+    )
+    keep_breaker: bool = Field(
+        default=False,
+        title=gettext_noop("Do not reset circuit breakers"),
+        description="Leave an open circuit breaker open until its probes succeed.",
+    )
+
+
+class ResumeQueues(TrafficControlOperation[ResumeParameters]):
+    """Resumes the deliveries of the selected queues, optionally at a limited rate, and resets their breakers."""
+
+    name: ClassVar[str] = "resume-queue"
+    title = gettext_lazy("Resume deliveries")
+    parameter_model = ResumeParameters
+    progress_message = gettext_lazy("resuming %s")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: ResumeParameters) -> Plan[ResumeParameters]:
+        selected, missing = _select_queues(cluster, params)
+        queues = [queue for queue in selected if _is_controllable(queue) and _can_resume(queue, params)]
+        skipped = list(_skip_warnings(selected))
+        if not queues:
+            raise PreconditionFailed(skipped[0] if skipped else _("None of the selected queues is paused."))
+        return Plan(
+            tuple(_resume_lines(queues, params)),
+            (*_resume_warnings(queues, params), *skipped, *missing_queue_warnings(missing)),
+            plan_basis(queues),
+            params.with_queues([queue.key for queue in queues]),
+        )
+
+    def prepare_action(self, cluster: Cluster, params: ResumeParameters) -> Action:
+        control = cluster.traffic_control()
+
+        def resume(key: QueueKey) -> Effect:
+            # The rate limit must be in force before the breaker releases the backlog.
+            queue = control.resume(key, params.delivery_rate)
+            if queue.is_breaker_open and not params.keep_breaker:
+                control.reset_breaker(key)
+            return Effect(evidence=_gate_of(queue).resume_rate)
+
+        return resume
+
+    def check(self, cluster: Cluster, params: ResumeParameters, key: QueueKey, evidence: Any) -> str:
+        queue = cluster.recount(Queue(*key))
+        if queue.is_paused:
+            return _("%s is still paused.") % queue_name(*key)
+        if queue.is_breaker_open and not params.keep_breaker:
+            return _("The circuit breaker of %s is still open, or has opened again.") % queue_name(*key)
+        # The broker removes the limit as soon as no message is ready, which can be before this check.
+        rate = _gate_of(queue).resume_rate
+        has_ended = rate is None and (evidence == params.delivery_rate or not queue.ready)
+        if rate != params.delivery_rate and not has_ended:
+            return _("%s does not have the requested rate limit.") % queue_name(*key)
+        return ""
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Resumed %s.") % plurals.queues(result["done"])
+
+
+def _can_resume(queue: Queue, params: ResumeParameters) -> bool:
+    resets_breaker = queue.is_breaker_open and not params.keep_breaker
+    return queue.is_paused or resets_breaker or _gate_of(queue).resume_rate is not None
+
+
+def _resume_lines(queues: Sequence[Queue], params: ResumeParameters) -> Iterator[str]:
+    yield _("Deliveries from %(queues)s will resume, with a backlog of %(messages)s.") % {
+        "queues": describe_queues(queues),
+        "messages": plurals.messages(sum(queue.ready or 0 for queue in queues)),
+    }
+    if params.delivery_rate is not None:
+        yield _rate_line(params.delivery_rate)
+        if times := [_drain_time_s(queue, params.delivery_rate) for queue in queues if queue.ready]:
+            known = [seconds for seconds in times if seconds is not None]
+            if len(known) == len(times):
+                yield _("At the current publish rate, that takes at least %s.") % duration(max(known))
+    elif limited := [queue for queue in queues if _gate_of(queue).resume_rate is not None]:
+        yield _("This removes the temporary rate limit of: %s.") % format_queue_names(limited)
+    if configured := [queue for queue in queues if _gate_of(queue).configured_rate is not None]:
+        yield _("The configured rate limit still applies to: %s.") % format_queue_names(configured)
+
+
+def _resume_warnings(queues: Sequence[Queue], params: ResumeParameters) -> Iterator[str]:
+    if tripped := [queue for queue in queues if queue.is_breaker_open]:
+        text = (
+            _("The circuit breaker stays open until its probes succeed: %s.")
+            if params.keep_breaker
+            else _(
+                "The circuit breaker will be reset, and opens again if consumers still reject messages: %s."
+            )
+        )
+        yield text % format_queue_names(tripped)
+    if (rate := params.delivery_rate) is not None and (
+        growing := [queue for queue in queues if _drain_time_s(queue, rate) is None]
+    ):
+        yield _("The rate limit is not above the publish rate, so the backlog will not shrink: %s.") % (
+            format_queue_names(growing)
+        )
+    if unconsumed := [queue for queue in queues if queue.consumers == 0]:
+        yield _("No consumers are connected to: %s.") % format_queue_names(unconsumed)
+
+
+def _drain_time_s(queue: Queue, rate: float) -> float | None:
+    """Return the time to deliver the backlog at ``rate``, or None if messages arrive at least as fast."""
+    surplus = min(rate, _gate_of(queue).configured_rate or rate) - (queue.publish_rate or 0.0)
+    return (queue.ready or 0) / surplus if surplus > 0 else None
+
+
+def _rate_line(rate: float) -> str:
+    return _("Each queue delivers at most %s messages per second until its backlog is gone.") % rate_limit(
+        rate
+    )
+
+
+def _select_queues(cluster: Cluster, params: SelectionParameters) -> tuple[list[Queue], list[QueueKey]]:
+    """Return the selected queues, and the listed keys that do not exist. Raises ``PreconditionFailed``."""
+    missing: list[QueueKey] = []
+    if params.queues:
+        queues, missing = lookup_queues(cluster, queue_keys(params))
+    elif params.pattern:
+        queues = sorted(cluster.snapshot().application_queues, key=lambda queue: queue.key)
+    else:
+        raise PreconditionFailed(_("Specify queues or a pattern. The pattern * matches all queues."))
+    matches = matcher(params.pattern or "*")
+    queues = [queue for queue in queues if matches(queue.name) and params.in_vhost in ("", queue.vhost)]
+    if not queues:
+        raise PreconditionFailed(_("No queue matches the filters."))
+    if len(queues) > MAX_BULK_QUEUES:
+        raise PreconditionFailed(
+            _("Select at most %(maximum)s queues at a time.") % {"maximum": f"{MAX_BULK_QUEUES:,}"}
+        )
+    return with_current_counts(cluster, queues), missing
+
+
+def _is_controllable(queue: Queue) -> bool:
+    return queue.type != "stream" and not queue.is_internal and _gate_of(queue).paused != "policy"
+
+
+def _skip_warnings(queues: Sequence[Queue]) -> Iterator[str]:
+    """Yield the reasons why some of ``queues`` are not controllable."""
+    if streams := [queue for queue in queues if queue.type == "stream"]:
+        yield _("Streams cannot be paused: %s.") % format_queue_names(streams)
+    if internal := [queue for queue in queues if queue.is_internal]:
+        yield _("The console's own queues cannot be paused: %s.") % format_queue_names(internal)
+    if by_policy := [queue for queue in queues if _gate_of(queue).paused == "policy"]:
+        yield _("Paused by a policy: %s. Remove delivery-paused from the policy first.") % (
+            format_queue_names(by_policy)
+        )
+
+
+def _gate_of(queue: Queue) -> DeliveryGate:
+    return queue.gate or DeliveryGate()

@@ -1,0 +1,13 @@
+"""URLs for traffic control, relative to ``clusters/<slug>/``."""
+
+from django.urls import path
+
+from brokers.features.traffic_control.views import MessageGroupsView, PauseView, ResumeView
+
+urlpatterns = [
+    path("queues/pause/", PauseView.as_view(), name="queues-pause"),
+    path("queues/resume/", ResumeView.as_view(), name="queues-resume"),
+    path("queues/<name:vhost>/<name:name>/pause/", PauseView.as_view(), name="queue-pause"),
+    path("queues/<name:vhost>/<name:name>/resume/", ResumeView.as_view(), name="queue-resume"),
+    path("queues/<name:vhost>/<name:name>/groups/", MessageGroupsView.as_view(), name="queue-groups"),
+]

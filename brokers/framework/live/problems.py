@@ -1,0 +1,111 @@
+"""Finds current cluster problems, such as resource alarms, partitions and leaderless queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from brokers.adapters.health import Check, Health, Link
+from brokers.adapters.types import Node, Queue
+from brokers.framework.live.ranking import QueueFilter
+from brokers.framework.live.state import State
+
+MAX_NAMES: Final = 5
+ELECTING: Final = QueueFilter("electing", (lambda queue: queue.state == "electing",))
+CHECK_LABELS: Final = {
+    "shovels": gettext_lazy("Shovels"),
+    "federation": gettext_lazy("Federation links"),
+    "partitions": gettext_lazy("Network partitions"),
+    "vhosts": gettext_lazy("Virtual hosts"),
+    "statistics": gettext_lazy("Statistics"),
+    "feature_flags": gettext_lazy("Feature flags"),
+}
+LINK_CHECKS: Final[tuple[Check, ...]] = ("shovels", "federation")
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    text: str
+    page: str
+    """The URL name of the cluster's page that has the details."""
+
+
+def find_problems(state: State) -> list[Problem]:
+    """Return the current problems, whether or not an alert has fired for them."""
+    if state.connection_error is not None:
+        return []
+    problems = list(damage_problems(state))
+    problems += [
+        Problem(text, "nodes") for node in state.nodes.copy().values() for text in _node_problems(node)
+    ]
+    if state.is_stale:
+        problems.append(
+            Problem(_("The cluster has stopped sending updates. This page is out of date."), "nodes")
+        )
+    if count := state.queue_index.count(ELECTING):
+        text = ngettext("{count} queue has no leader.", "{count} queues have no leader.", count)
+        problems.append(Problem(text.format(count=f"{count:,}"), "replicas"))
+    if state.health is not None:
+        problems += health_problems(state.health)
+    return problems
+
+
+def _node_problems(node: Node) -> Iterator[str]:
+    if "memory" in node.alarms:
+        yield _("{node} has a memory alarm. Publishers are blocked.").format(node=node.name)
+    if "disk" in node.alarms:
+        yield _("{node} has a disk alarm. Publishers are blocked.").format(node=node.name)
+    if node.isolated:
+        yield _("{node} cannot reach a majority of the nodes and refuses clients.").format(node=node.name)
+    if node.relayed:
+        yield _("{node} cannot reach {peers} directly.").format(
+            node=node.name, peers=_format_names(list(node.relayed))
+        )
+    if node.fenced.keys() - node.data_loss.keys():
+        yield _("{node} has fenced replicas.").format(node=node.name)
+
+
+def has_data_loss(state: State, queue: Queue) -> bool:
+    """Return whether a queue is fenced because of a damaged disk, and not because of an internal error."""
+    return queue.state == "fenced" and any(
+        str(queue.group) in node.data_loss for node in state.nodes.copy().values()
+    )
+
+
+def damage_problems(state: State) -> Iterator[Problem]:
+    """Yield the losses and the damaged disks of all nodes."""
+    for node in state.nodes.copy().values():
+        for description in list(node.data_loss.values())[:MAX_NAMES]:
+            text = _("Data loss on {node}: {description}")
+            yield Problem(text.format(node=node.name, description=description), "nodes")
+        if node.damage_totals.get("found") and not node.data_loss:
+            text = _("{node} has found damaged records. Its disk may be failing.")
+            yield Problem(text.format(node=node.name), "nodes")
+
+
+def health_problems(health: Health) -> Iterator[Problem]:
+    for partition in health.partitions:
+        text = _("Network partition: {node} cannot reach {peers}.")
+        yield Problem(text.format(node=partition.node, peers=_format_names(partition.unreachable)), "nodes")
+    for vhost in health.stopped_vhosts[:MAX_NAMES]:
+        text = _("Virtual host {vhost} is stopped on {nodes}.")
+        yield Problem(text.format(vhost=vhost.name, nodes=_format_names(vhost.nodes)), "nodes")
+    if names := _names_of_down(health.shovels):
+        yield Problem(_("Shovels down: {names}.").format(names=names), "links")
+    if names := _names_of_down(health.federation_links):
+        yield Problem(_("Federation upstreams with links down: {names}.").format(names=names), "links")
+    for check, reason in health.unreadable.items():
+        text = _("{check} could not be checked. {reason}").format(check=CHECK_LABELS[check], reason=reason)
+        yield Problem(text, "links" if check in LINK_CHECKS else "nodes")
+
+
+def _names_of_down(links: Sequence[Link]) -> str:
+    return _format_names(list(dict.fromkeys(link.label for link in links if link.is_down)))
+
+
+def _format_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMES]) + (", …" if len(names) > MAX_NAMES else "")

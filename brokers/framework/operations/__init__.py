@@ -1,0 +1,104 @@
+"""The operation framework. Each feature package defines its operation types in its ``operations`` module.
+
+- Operation: an audited action on a cluster, such as a purge or a restore. An ``OperationType`` implements it, and
+  an ``Operation`` database row records one use of it.
+- Plan: the dry run that the user reviews and confirms. A plan with a ``refusal`` (the reason why the operation is
+  not possible) cannot be confirmed.
+- Run: the execution of a confirmed plan. Afterward, ``verify_result`` reads the outcome back from the cluster.
+- Step and cursor: a background operation runs in a Celery worker and yields steps (checkpoints). The cursor of a
+  step is the JSON state from which another worker can resume.
+- Risk: a way in which messages could be lost, reordered, altered or duplicated. The user must accept it.
+
+By convention, ``cluster`` is the adapter that talks to the broker, and ``row`` is the cluster's database row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from django.db.models import QuerySet
+from pydantic import ValidationError
+
+from brokers.adapters.types import QueueKey
+from brokers.framework.operations.base import BackgroundOperation, OperationType
+from brokers.framework.operations.bulk import BackgroundBulkOperation, BulkOperation
+from brokers.models import Cluster, Operation
+from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement, Resource, covers
+from brokers.utils.operation_labels import register_operation_types
+
+OPERATION_TYPES: dict[str, OperationType] = {}
+"""Operation types by name (the value of ``Operation.kind``). Filled by ``discover_operations``."""
+
+
+def _discover_types(kind: type[OperationType] = OperationType) -> Iterator[OperationType]:
+    if "name" in vars(kind):
+        yield (instance := kind())
+        if isinstance(instance, BulkOperation):
+            yield BackgroundBulkOperation(instance)
+    for subclass in kind.__subclasses__():
+        yield from _discover_types(subclass)
+
+
+MAX_SCANNED_OPERATIONS: Final = 2000
+"""Number of most recent operations that are scanned for a user whose role is limited to some queues."""
+
+
+def visible_operations(cluster: Cluster) -> QuerySet[Operation]:
+    """Return the operations that involve only queues in the user's scope (``cluster.scope``), newest first."""
+    operations = cluster.operations.all()
+    if cluster.scope.is_whole_cluster:
+        return operations
+    on_queues = [name for name, kind in OPERATION_TYPES.items() if SELECTED_QUEUES in kind.access.writes]
+    newest = operations.filter(kind__in=on_queues).only("cluster", "kind", "params")[:MAX_SCANNED_OPERATIONS]
+    visible = [
+        operation.pk
+        for operation in newest
+        if all(covers(cluster.scope, resource) for _permission, resource in requirements_of(operation))
+    ]
+    return operations.filter(pk__in=visible)
+
+
+def requirements_of(operation: Operation) -> list[Requirement]:
+    """Return what a user needs in order to control a stored operation or to receive its output."""
+    try:
+        kind = OPERATION_TYPES[operation.kind]
+        return kind.requirements(operation.cluster, kind.load(operation.params))
+    except (KeyError, ValidationError):
+        # Another release stored this type or these parameters, so the resources are unknown.
+        return list(Access(reads=(CLUSTER,), writes=(CLUSTER,)))
+
+
+def background_type_names() -> list[str]:
+    return [name for name, kind in OPERATION_TYPES.items() if isinstance(kind, BackgroundOperation)]
+
+
+def is_controllable(operation: Operation) -> bool:
+    """Return whether ``operation`` can be paused, resumed, canceled and rate limited."""
+    is_background = isinstance(OPERATION_TYPES.get(operation.kind), BackgroundOperation)
+    return is_background and operation.state in Operation.OPEN_STATES
+
+
+def edited_queue(cluster: Cluster, operation: Operation) -> QueueKey | None:
+    """Return the queue of a message that ``operation`` edited, if the principal of ``cluster`` may read it.
+
+    The original of an edited message, ``result["originals"]``, is the only message content in a stored result.
+    """
+    if not operation.params.get("edit"):
+        return None
+    queue = (operation.params["vhost"], operation.params["name"])
+    return queue if cluster.allows(Access(reads=(Resource(queue),))) else None
+
+
+def discover_operations() -> None:
+    """Import the ``operations`` module or subpackage of every feature package, and register its operation types.
+
+    Called once, when the app is loaded.
+    """
+    root = Path(__file__).parents[2] / "features"
+    for path in sorted([*root.glob("*/operations.py"), *root.glob("*/operations/[!_]*.py")]):
+        import_module(".".join(path.relative_to(root.parents[1]).with_suffix("").parts))
+    OPERATION_TYPES.update(sorted({kind.name: kind for kind in _discover_types()}.items()))
+    register_operation_types(OPERATION_TYPES)

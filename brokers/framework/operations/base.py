@@ -1,0 +1,377 @@
+"""Base classes for operations: a plan previews the effects, and a run applies them and returns a result."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import asdict, dataclass, field, replace
+from functools import wraps
+from itertools import chain
+from typing import Any, ClassVar, Final, Generic, TypeVar, final
+
+from django.utils.functional import Promise
+
+from brokers import models
+from brokers.adapters.errors import (
+    ClusterUnavailable,
+    OutcomeUnknown,
+    RequestRejected,
+    TemporarilyUnavailable,
+)
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.messages import Message
+from brokers.adapters.types import Capability, QueueKey
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations.parameters import P, Parameters, QueueParameters
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S
+from brokers.framework.operations.risks import Risk, risk_refusal, types_of
+from brokers.utils import trace_context
+from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+
+READS_QUEUES: Final = Access(reads=(SELECTED_QUEUES,))
+WRITES_QUEUES: Final = Access(writes=(SELECTED_QUEUES,))
+READS_CLUSTER: Final = Access(reads=(CLUSTER,))
+WRITES_CLUSTER: Final = Access(writes=(CLUSTER,))
+ADMINISTERS_CLUSTER: Final = Access(administers=(CLUSTER,))
+NO_PARAMETERS: Final[Any] = Parameters()
+"""The default of ``Plan.params``, for operations that have no parameters."""
+
+AnyQueue = TypeVar("AnyQueue", bound=QueueParameters)
+Report = Callable[[int, str], None]
+"""Progress callback, called with the percentage completed and a description of the current step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan(Generic[P]):
+    """The dry run of an operation, described in sentences for the operator.
+
+    A plan with a ``refusal`` must not be run. ``basis`` is the cluster state that the plan depends on. If it
+    changes before confirmation, the operator must review a new plan.
+    """
+
+    lines: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    basis: Mapping[str, Any] = field(default_factory=dict)
+    params: P = NO_PARAMETERS
+    """The parameters, with defaults and automatic choices resolved."""
+    refusal: str = ""
+    messages: Sequence[Message] = ()
+    """A sample of the affected messages for the dialog. It is not stored."""
+    risks: tuple[Risk, ...] = ()
+    """Ways in which messages could be damaged. The framework sets ``refusal`` unless all of them are accepted."""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the plan as it is stored with the operation."""
+        return {
+            "lines": self.lines,
+            "warnings": self.warnings,
+            "basis": dict(self.basis),
+            "params": self.params.as_json(),
+            "refusal": self.refusal,
+            "risks": tuple(asdict(risk) for risk in self.risks),
+        }
+
+
+class PreconditionFailed(RequestRejected):
+    """The operation is not possible now. Becomes the refusal of a plan, or the error of a run."""
+
+
+def refuse_if(reason: str) -> None:
+    """Raise ``PreconditionFailed`` if ``reason`` is not empty."""
+    if reason:
+        raise PreconditionFailed(reason)
+
+
+PlanMethod = Callable[[Any, models.Cluster, Cluster, P], Plan[P]]
+
+
+def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
+    """Wrap ``plan`` so that every call opens a tracing span, is authorized and has its risks assessed.
+
+    The request is authorized before the cluster is queried, and again with the parameters that the plan resolved.
+    """
+
+    @wraps(plan)
+    def wrapper(self: Any, row: models.Cluster, cluster: Cluster, params: P) -> Plan[P]:
+        params = self.load(params)
+        with trace_context.span(
+            f"plan {self.name}", operation__kind=self.name, mqconsole__cluster=row.slug
+        ) as span:
+            row.authorize(self.requirements(row, params))
+            if params.is_search:
+                record_message_access(row, "searched", self.queues(params)[0], preview=self.name)
+            try:
+                refuse_if(cluster.unsupported_capabilities.get(self.required_capability, ""))
+                result = plan(self, row, cluster, params)
+                if result.refusal:
+                    return result
+                row.authorize(self.requirements(row, result.params))
+                risks = (*result.risks, *self.assess_risks(row, cluster, result.params))
+            except PreconditionFailed as error:
+                span.set_attributes(refusal=str(error))
+                return Plan(refusal=str(error), params=params)
+            warnings = tuple(dict.fromkeys((*result.warnings, *cluster.release_warnings())))
+            return _with_risks(replace(result, warnings=warnings), risks, params)
+
+    return wrapper
+
+
+def _with_risks(plan: Plan[P], risks: tuple[Risk, ...], params: P) -> Plan[P]:
+    """Add ``risks`` to ``plan``, and refuse it unless ``params`` accept all of them."""
+    if accepted := params.accept_risks:  # The run checks them again, because settings can change.
+        plan = replace(plan, params=plan.params.replace(accept_risks=accepted))
+    if not risks:
+        return plan
+    basis = {**plan.basis, "risks": types_of(risks)}
+    return replace(plan, risks=risks, refusal=risk_refusal(risks, params), basis=basis)
+
+
+class OperationType(ABC, Generic[P]):
+    """Base class of operation types, which the UI, the API, commands and the audit log all use."""
+
+    name: ClassVar[str]
+    title: ClassVar[str | Promise]
+    """The display name."""
+    parameter_model: type[P]
+    """The model from which validation, dialog inputs, command-line options and the API schema are derived."""
+    public: ClassVar[bool] = True
+    """False if the API and the generic command do not offer the operation."""
+    access: ClassVar[Access] = Access()
+    """The resources that the user needs permission for. If this is empty, all users are denied."""
+    required_capability: ClassVar[Capability | None] = None
+    """The capability that the cluster must have. Without it, the plan is refused with the cluster's reason."""
+    irreversible: ClassVar[bool] = False
+    """True if the user must re-authenticate to start the operation."""
+    target_template: ClassVar[str] = "the cluster"
+    """Format string for the target, with parameter names in braces."""
+    success_message: ClassVar[str] = ""
+    """Message shown on success, formatted with the result. Override ``summary`` for more complex messages."""
+    can_be_partial: ClassVar[bool] = False
+    """True if discrepancies from ``verify_result`` mean "partially completed" instead of "failed"."""
+    verify_timeout_s: ClassVar[float] = 0.0
+    """Time for which ``verify_result`` is retried, because a change can take a while to become visible."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        if "plan" in cls.__dict__:
+            cls.plan = _wrap_plan(cls.plan)  # type: ignore[assignment,method-assign]  # same signature
+
+    @final
+    def load(self, values: Mapping[str, Any] | Parameters) -> P:
+        """Return trusted or stored ``values`` as the operation's model. Use ``parse_parameters`` for requests."""
+        return self.parameter_model.load(values)
+
+    def target(self, params: P) -> str:
+        """Return the name of the affected queue, node or other object.
+
+        Only one operation of each type can be in progress on the same target.
+        """
+        return self.target_template.format_map(dict(params))
+
+    def is_destructive(self, params: P) -> bool:
+        """Return whether a run with these parameters is irreversible."""
+        return self.irreversible
+
+    def queues(self, params: P) -> Sequence[QueueKey]:
+        """Return the queues that replace the placeholder ``SELECTED_QUEUES`` in the permission checks."""
+        return ()
+
+    def extra_access(self, row: models.Cluster, params: P) -> Iterator[Access]:
+        """Yield the resources that these parameters add to ``access``, such as the destinations of messages."""
+        return iter(())
+
+    @final
+    def requirements(self, row: models.Cluster, params: P) -> list[Requirement]:
+        """Return the permissions needed to plan, run or control this operation on the cluster ``row``."""
+        if not any(self.access):
+            return []
+        declared = [self.access, *self.extra_access(row, params)]
+        if params.is_search:
+            declared.append(READS_QUEUES)
+        queues = self.queues(params)
+        return [resolved for required in chain(*declared) for resolved in required.resolve(queues)]
+
+    def with_requester(self, params: P, username: str, reason: str) -> P:
+        """Return the parameters to store on confirmation. Override this to pass the user or reason to the broker.
+
+        ``username`` is empty for a command.
+        """
+        return params
+
+    def executor_for(self, params: P) -> OperationType[P]:
+        """Return the operation type that executes ``params``: this one, or a background type for large jobs."""
+        return self
+
+    @abstractmethod
+    def plan(self, row: models.Cluster, cluster: Cluster, params: P) -> Plan[P]:
+        """Describe the effects of a run without changing anything. Raises ``ClusterError``."""
+
+    @abstractmethod
+    def run(self, cluster: Cluster, params: P, report: Report) -> dict[str, Any]:
+        """Run the operation and return a JSON-serializable result. Raises ``ClusterError``."""
+
+    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Risk]:
+        """Return the ways in which the operation could lose or damage messages. Raises ``ClusterError``."""
+        return ()
+
+    @abstractmethod
+    def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
+        """Read the outcome of a run back from the authoritative source, and return a sentence per discrepancy.
+
+        The framework calls this after every run, possibly several times, so it must not change anything. Cached
+        statistics are not authoritative. Raises ``ClusterError``.
+        """
+
+    def has_partial_success(self, params: P, result: Mapping[str, Any], problems: Sequence[str]) -> bool:
+        """Return whether a run with these ``problems`` achieved a part of its goal, and did not simply fail."""
+        return self.can_be_partial
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        """Summarize a result in one sentence."""
+        return _(self.success_message) % dict(result)
+
+
+class AccessOperation(OperationType[P]):
+    """An operation on a broker's virtual hosts, users or permissions."""
+
+    access = ADMINISTERS_CLUSTER
+    required_capability: ClassVar[Capability | None] = "administer"
+    irreversible = True
+    verify_timeout_s = METADATA_TIMEOUT_S
+
+
+class QueueOperation(OperationType[AnyQueue]):
+    def target(self, params: AnyQueue) -> str:
+        return queue_name(params.vhost, params.name)
+
+    def queues(self, params: AnyQueue) -> Sequence[QueueKey]:
+        return [(params.vhost, params.name)]
+
+
+RETRYABLE_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, TemporarilyUnavailable)
+"""Transient errors, after which a step is retried."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A checkpoint of a background operation.
+
+    ``cursor`` is the state from which another process can resume, so it must describe only completed work.
+    ``cost`` is the number of units in this step, for rate limiting. ``done`` and ``total`` (None if unknown)
+    count the whole run.
+
+    While steps are marked ``is_uninterruptible``, no other process could take over, so the run is not
+    throttled, paused or moved. It can still be canceled: closing the generator undoes the work in progress.
+    The cursor of such a step describes the work to roll back if this process dies.
+    """
+
+    cursor: Mapping[str, Any]
+    done: int = 0
+    total: int | None = None
+    cost: int = 0
+    note: str = ""
+    is_uninterruptible: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Job(Generic[P]):
+    """One attempt at running a background operation."""
+
+    pk: int
+    """The operation's primary key, which is the same in every attempt."""
+    params: P
+    cursor: Mapping[str, Any] = field(default_factory=dict)
+    """The saved state to resume from (see ``Step.cursor``); empty in the first attempt."""
+    rate: int | None = None
+    """Max units of work (such as messages) per second. A step should cover about ``batch_size`` units."""
+    was_interrupted: bool = False
+    """True if an earlier attempt may have done more work than its last checkpoint records."""
+
+    def batch_size(self, max_size: int) -> int:
+        """Return the number of items per step: a quarter second of work at the rate limit, up to ``max_size``."""
+        return max_size if not self.rate else max(1, min(max_size, self.rate // 4))
+
+
+class BackgroundOperation(OperationType[P]):
+    """An operation whose ``steps`` run in a worker and can be rate limited, paused, canceled and resumed."""
+
+    unit: ClassVar[str] = "messages"
+    """The items that progress and the rate limit count; empty if the operation cannot be rate limited."""
+    runs_on_cluster: ClassVar[bool] = False
+    """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
+    has_instructions: ClassVar[bool] = False
+    """True if the step notes are instructions for the user, so commands print all of them."""
+
+    @abstractmethod
+    def steps(self, cluster: Cluster, job: Job[P]) -> Generator[Step, None, dict[str, Any]]:
+        """Run from ``job.cursor``, yielding at least every few seconds, and return the result.
+
+        Each step is saved before the next one starts. The generator is closed (``GeneratorExit``) when the
+        operation is paused, canceled or moved to another process, so release resources in ``with`` or
+        ``finally``. After one of ``RETRYABLE_ERRORS``, the worker waits and
+        resumes from the last step. Any other ``ClusterError`` fails the operation.
+        """
+
+    def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
+        """Undo the uninterruptible steps, described by ``cursor``, of a process that died.
+
+        Called before the operation is resumed or canceled. Raises ``ClusterError`` if it cannot continue.
+        """
+
+    def halt(self, cluster: Cluster, job: Job[P]) -> None:
+        """Stop remote work that outlives the worker: after a crash, a timeout or with ``runs_on_cluster``.
+
+        Called before such an operation is paused, canceled or failed. Raises ``ClusterError`` if the work is
+        unreachable and will not stop on its own. The call is then retried for a while, and the error is
+        reported with the failure.
+        """
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the result of a canceled or failed operation, from the state saved at its last checkpoint."""
+        return dict(cursor)
+
+    def run(self, cluster: Cluster, params: P, report: Report) -> dict[str, Any]:
+        """Run all steps inline, without rate limiting or checkpoints."""
+        steps = self.steps(cluster, Job(0, params))
+        while True:
+            try:
+                step = next(steps)
+            except StopIteration as end:
+                result: dict[str, Any] = end.value
+                return result
+            report(percent(step.done, step.total), step.note)
+
+
+def percent(done: int, total: int | None) -> int:
+    """Return the progress of an unfinished run, from 0 to 99."""
+    return min(99, 100 * done // total) if total else 0
+
+
+_secret: ContextVar[str] = ContextVar("operation_secret", default="")
+
+
+@contextmanager
+def with_secret(secret: str) -> Iterator[None]:
+    """Make ``secret`` available to operations that run in this context, in the same thread.
+
+    Secrets are passed this way because they must not be stored with the parameters.
+    """
+    token = _secret.set(secret)
+    try:
+        yield
+    finally:
+        _secret.reset(token)
+
+
+def current_secret() -> str:
+    """Return the secret set by ``with_secret``. Raises ``RequestRejected`` if there is none."""
+    secret = _secret.get()
+    if not secret:
+        raise RequestRejected(
+            _("The request contains no password, and passwords are never stored. Nothing was changed.")
+        )
+    return secret

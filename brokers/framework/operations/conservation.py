@@ -1,0 +1,412 @@
+"""Checks that operations that copy or move messages (redrive, replay, restore, move) lose none of them.
+
+Before the operation, ``preflight`` predicts from ``Transfer`` records whether a destination queue could drop or
+reorder messages. Afterward, ``reconcile`` compares the expected and the actual counts in ``Tally`` records. The
+rules about length limits, TTL, delivery limits and priorities are in this module only.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypedDict, final
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
+from brokers.adapters.queue_behavior import Priorities
+from brokers.adapters.types import Queue, QueueKey
+from brokers.framework.operations.base import BackgroundOperation
+from brokers.framework.operations.parameters import P
+from brokers.framework.operations.risks import Risk, RiskType
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+
+STATISTICS_TIMEOUT_S: Final = 7.0
+"""Time to wait for queue sizes in the statistics. RabbitMQ emits statistics every 5 s by default."""
+POLL_INTERVAL_S: Final = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class Transfer:
+    """Messages that an operation puts into one queue."""
+
+    destination: Queue
+    """The queue with its current counts. A queue that does not exist yet has none."""
+    behavior: QueueBehavior
+    """The destination's effective settings (arguments and policies), from ``Topology.behaviors``."""
+    messages: int | None
+    """None if unknown or unbounded, as when publishers keep adding to the source."""
+    bytes: int | None = None
+    """The total size of the bodies; None if unknown."""
+    source: QueueBehavior | None = None
+    """The effective settings of the queue that the messages come from, to detect stricter destination limits."""
+    priorities: frozenset[int | None] | None = None
+    """The distinct values of the ``priority`` property; None if the messages were not inspected."""
+    requeues_rejected: bool = False
+    """True if a message that the destination rejects is requeued at the source, where that counts as a delivery."""
+    retries_rejected: bool = False
+    """True if later messages are sent while a rejected message waits for its retry, as a shovel does."""
+    lacks_dead_letter_exchange: bool = False
+    """True if the destination names a dead-letter exchange that exists only at the source."""
+    is_fanned_out: bool = False
+    """True if one publish reaches other queues too. They keep a message that this queue rejects."""
+    converted: int = 0
+    """Messages known to have lost AMQP 1.0 properties in RabbitMQ's conversion to AMQP 0-9-1."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The expected and the actual number of messages in one destination queue after a transfer."""
+
+    queue: str
+    expected: int
+    """Messages that the operation had to deliver."""
+    arrived: int | None
+    """Messages that the destination is known to have received and not dropped; None if that cannot be read."""
+    possible_cause: str = ""
+    """The setting that may have dropped messages, if a shortfall can also have a harmless explanation."""
+
+
+class Baseline(TypedDict):
+    """The message counts of a destination queue before a transfer, as JSON."""
+
+    time: float
+    """Seconds since the epoch."""
+    depth: int
+    bytes: int | None
+    term: int
+    counts: dict[str, int]
+    had_consumers: bool
+    """True if consumers were seen at any time since the baseline was recorded."""
+
+
+class MessageTransfer(BackgroundOperation[P]):
+    """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
+
+    can_be_partial = True
+
+    @abstractmethod
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Transfer]:
+        """Describe the messages that a run with the planned ``params`` would carry. Raises ``ClusterError``."""
+
+    @abstractmethod
+    def tallies(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[Tally]:
+        """Read the final counts back from the clusters. Raises ``ClusterError``."""
+
+    def other_problems(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
+        """Verify the parts of the outcome that are not message counts, as ``verify_result`` does."""
+        return ()
+
+    @final
+    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Risk]:
+        return [risk for transfer in self.transfers(row, cluster, params) for risk in preflight(transfer)]
+
+    @final
+    def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
+        counts = [problem for tally in self.tallies(cluster, params, result) for problem in reconcile(tally)]
+        return [*counts, *self.other_problems(cluster, params, result)]
+
+
+def preflight(transfer: Transfer) -> Iterator[Risk]:
+    """Yield the ways in which the destination could lose or reorder the messages of ``transfer``."""
+    if transfer.messages == 0:
+        return
+    name = queue_name(*transfer.destination.key)
+    checks: tuple[tuple[RiskType, Callable[[Transfer], str]], ...] = (
+        ("loss", _length_risk),
+        ("loss", _ttl_risk),
+        ("loss", _expiry_risk),
+        ("loss", _deduplication_risk),
+        ("loss", _delivery_limit_risk),
+        ("loss", _dead_letter_risk),
+        ("reordering", _priority_risk),
+        ("reordering", _retry_risk),
+        ("duplication", _fan_out_risk),
+        ("alteration", _conversion_risk),
+    )
+    for risk_type, check in checks:
+        if text := check(transfer):
+            yield Risk(risk_type, _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+
+
+def _conversion_risk(transfer: Transfer) -> str:
+    return conversion_notice(transfer.converted) if transfer.converted else ""
+
+
+def conversion_notice(messages: int) -> str:
+    return (
+        _(
+            "messages published with AMQP 1.0 are read over AMQP 0-9-1, which drops or changes properties such as "
+            "subject, group-id and typed IDs (detected: %s)."
+        )
+        % f"{messages:,}"
+    )
+
+
+def recount_bounded(
+    cluster: Cluster,
+    queues: Sequence[Queue],
+    behaviors: Mapping[QueueKey, QueueBehavior],
+    *,
+    waits_for_sizes: bool = True,
+) -> list[Queue]:
+    """Return the existing ``queues``, with current counts for those that have a length limit.
+
+    Only the statistics have a queue's size. Where a limit depends on it, wait briefly until they match the count.
+    """
+
+    def lacks_size(queue: Queue) -> bool:
+        return (
+            queue.bytes is None
+            and bool(queue.messages)
+            and behaviors[queue.key].settings.max_bytes is not None
+        )
+
+    deadline = time.monotonic() + STATISTICS_TIMEOUT_S
+    with cluster.batch():
+        queues = [cluster.recount(queue) if behaviors[queue.key].is_bounded else queue for queue in queues]
+        while waits_for_sizes and any(map(lacks_size, queues)) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
+            queues = [
+                cluster.recount(cluster.queue(*queue.key)) if lacks_size(queue) else queue for queue in queues
+            ]
+    return queues
+
+
+def baseline_of(queue: Queue) -> Baseline:
+    """Record the counts of a destination queue before a transfer. An unknown message count is stored as 0."""
+    return Baseline(
+        time=time.time(),
+        depth=_depth(queue) or 0,
+        bytes=queue.bytes,
+        term=queue.term,
+        counts=dict(queue.counts),
+        had_consumers=bool(queue.consumers),
+    )
+
+
+def note_consumers(baseline: Baseline, queue: Queue) -> Baseline:
+    """Return ``baseline`` with ``had_consumers`` set if the destination ``queue`` has consumers now."""
+    return {**baseline, "had_consumers": baseline["had_consumers"] or bool(queue.consumers)}
+
+
+def count_retained(
+    transfer: Transfer, baseline: Baseline, *, is_upper_bound: bool = False, is_locked: bool = False
+) -> Tally:
+    """Compare the depth of a destination before and after it confirmed ``transfer.messages`` messages.
+
+    ``transfer`` has the counts and the behavior that the broker reports afterwards, so the result does not depend
+    on the preflight's prediction. ``is_upper_bound`` means that fewer messages may have been sent, ``is_locked``
+    that no client could connect. A shortfall is not reported if consumers or an unchanged TTL explain it.
+    """
+    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages or 0
+    name, depth = queue_name(*queue.key), _depth(queue)
+    conserved = Tally(name, sent, sent)
+    # A queue drops its oldest messages first, so those that it already held are part of the count.
+    shortfall = Tally(name, baseline["depth"] + sent, depth)
+    if not sent or (depth is not None and depth >= shortfall.expected) or _was_consumed(queue, baseline):
+        return conserved
+    before = replace(queue, messages=baseline["depth"], bytes=baseline["bytes"])
+    drops_head = behavior.settings.overflow is Overflow.DROP_HEAD
+    is_full = behavior.settings.max_length is not None and (depth or 0) >= behavior.settings.max_length
+    if is_full and drops_head and not is_upper_bound:
+        return shortfall
+    limit = exceeded_limit(replace(transfer, destination=before))
+    if limit and (drops_head or (is_full and not is_upper_bound)):
+        return replace(shortfall, possible_cause=limit)
+    if _deduplication_risk(transfer):
+        return replace(shortfall, possible_cause=_("deduplication"))
+    has_ttl_elapsed = behavior.ttl is not None and behavior.ttl <= 1000 * (time.time() - baseline["time"])
+    if has_ttl_elapsed and _ttl_risk(transfer):
+        return replace(shortfall, possible_cause=f"TTL: {behavior.ttl:,} ms")
+    if is_upper_bound or has_ttl_elapsed or behavior.settings.deduplication is not None:
+        return conserved
+    # RabbitMQ keeps no record of a disconnected AMQP 1.0 consumer, and it reports basic.get seconds late.
+    return shortfall if is_locked or _has_no_removals(queue, baseline) else conserved
+
+
+def _depth(queue: Queue) -> int | None:
+    return queue.messages if queue.type == "stream" else queue.ready
+
+
+def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
+    if queue.type == "stream":  # Reading a stream removes nothing.
+        return False
+    has_deliveries = queue.counts.get("delivered", 0) > baseline["counts"].get("delivered", 0)
+    return baseline["had_consumers"] or bool(queue.consumers) or has_deliveries
+
+
+def _has_no_removals(queue: Queue, baseline: Baseline) -> bool:
+    """Return True if counters prove that no message was delivered or expired. Only the embedded broker has them."""
+    # A new leader starts counting at zero, and a message that waits for a retry is not ready.
+    is_comparable = queue.term == baseline["term"] and queue.messages == queue.ready
+    return is_comparable and all(
+        counter in queue.counts and queue.counts[counter] == baseline["counts"].get(counter)
+        for counter in ("delivered", "expired")
+    )
+
+
+def reconcile(tally: Tally) -> Iterator[str]:
+    """Yield a sentence if ``tally`` shows missing messages."""
+    values = {"queue": tally.queue, "expected": f"{tally.expected:,}"}
+    if tally.arrived is None:
+        yield (
+            _("%(queue)s: the messages that arrived could not be counted (expected: %(expected)s).") % values
+        )
+    elif tally.arrived < tally.expected:
+        values["missing"] = f"{tally.expected - tally.arrived:,}"
+        if tally.possible_cause:
+            yield _(
+                "%(queue)s: up to %(missing)s of %(expected)s messages are missing. The queue may have dropped "
+                "them (%(cause)s), but the counts cannot distinguish that from messages that were consumed."
+            ) % {**values, "cause": tally.possible_cause}
+        else:
+            yield _("%(queue)s: %(missing)s of %(expected)s messages are missing.") % values
+
+
+def exceeded_limit(transfer: Transfer) -> str:
+    """Return the length limit that the transfer could exceed, as ``name: value``, or ``""``."""
+    settings, queue = transfer.behavior.settings, transfer.destination
+    max_bytes = settings.retention_bytes if settings.stream else settings.max_bytes
+    # Unacknowledged messages count, because a consumer can return them at any time.
+    for name, limit, present, added in (
+        ("max-length", settings.max_length, queue.messages, transfer.messages),
+        (
+            "max-length-bytes",
+            max_bytes if transfer.behavior.is_bounded else None,
+            queue.bytes,
+            transfer.bytes,
+        ),
+    ):
+        if limit is not None and (present is None or added is None or present + added > limit):
+            return f"{name}: {limit:,}"
+    return ""
+
+
+def _length_risk(transfer: Transfer) -> str:
+    limit = exceeded_limit(transfer)
+    if not limit:
+        return ""
+    if transfer.behavior.settings.overflow is Overflow.DROP_HEAD:
+        if limit.startswith("max-length-bytes") and transfer.bytes is None:
+            text = _(
+                "it drops the oldest messages over its limit (%s), and the total size of the messages is not known "
+                "in advance. Use reject-publish, or accept this risk if the messages are far below the limit."
+            )
+            return text % limit
+        if limit.startswith("max-length-bytes") and transfer.destination.bytes is None:
+            text = _(
+                "it drops the oldest messages over its limit (%s), and its current size is not known while clients "
+                "use it. Try again when it is idle, or accept this risk if it is far below the limit."
+            )
+            return text % limit
+        text = _(
+            "the messages may exceed its limit (%s), and it then drops the oldest. Raise the limit first."
+        )
+        return text % limit
+    if transfer.requeues_rejected and transfer.source and transfer.source.settings.delivery_limit is not None:
+        return _(
+            "it rejects messages over its limit (%(limit)s), and the source drops a message after "
+            "%(deliveries)s failed deliveries. Raise either limit first."
+        ) % {"limit": limit, "deliveries": f"{transfer.source.settings.delivery_limit:,}"}
+    return ""
+
+
+def _is_stricter(limit: int | None, before: int | None) -> bool:
+    return limit is not None and (before is None or limit < before)
+
+
+def _ttl_risk(transfer: Transfer) -> str:
+    ttl = transfer.behavior.ttl
+    if not _is_stricter(ttl, transfer.source.ttl if transfer.source else None):
+        return ""
+    return _("its messages expire after %s ms. Raise or remove the TTL first.") % f"{ttl:,}"
+
+
+def _expiry_risk(transfer: Transfer) -> str:
+    expires = transfer.behavior.settings.expires
+    before = transfer.source.settings.expires if transfer.source else None
+    if transfer.destination.consumers or not _is_stricter(expires, before):
+        return ""
+    return _("it is deleted after %s ms without consumers. Remove 'expires' first.") % f"{expires:,}"
+
+
+def _deduplication_risk(transfer: Transfer) -> str:
+    if transfer.behavior.settings.deduplication is None:
+        return ""
+    if transfer.source and transfer.source.settings.deduplication is not None:
+        return ""
+    return _("it drops messages whose deduplication key it has already seen.")
+
+
+def _delivery_limit_risk(transfer: Transfer) -> str:
+    settings, source = transfer.behavior.settings, transfer.source
+    # RabbitMQ's default limit applies to every quorum queue, so the plans mention it as a warning instead.
+    if source is None or not transfer.behavior.has_explicit_delivery_limit:
+        return ""
+    if settings.dead_letter_exchange is not None:
+        return ""
+    if not _is_stricter(settings.delivery_limit, source.settings.delivery_limit):
+        return ""
+    return (
+        _(
+            "it drops a message after %s redeliveries. Raise delivery-limit or set a dead-letter exchange first."
+        )
+        % f"{settings.delivery_limit:,}"
+    )
+
+
+def _dead_letter_risk(transfer: Transfer) -> str:
+    exchange = transfer.behavior.settings.dead_letter_exchange
+    if transfer.lacks_dead_letter_exchange:
+        return (
+            _("its dead-letter exchange %s does not exist, so dead letters are dropped. Create it first.")
+            % exchange
+        )
+    had_exchange = transfer.source is not None and transfer.source.settings.dead_letter_exchange is not None
+    if had_exchange and exchange is None and transfer.behavior.ttl is not None:
+        return _(
+            "it drops expired messages, which the source dead-letters. Set a dead-letter exchange first."
+        )
+    return ""
+
+
+def _retry_risk(transfer: Transfer) -> str:
+    is_retried = transfer.retries_rejected and transfer.behavior.settings.rejects_publishes
+    if not is_retried or not (limit := exceeded_limit(transfer)):
+        return ""
+    return (
+        _(
+            "it rejects messages over its limit (%s), and later messages can overtake them. Raise the limit first."
+        )
+        % limit
+    )
+
+
+def _fan_out_risk(transfer: Transfer) -> str:
+    can_reject = transfer.is_fanned_out and transfer.behavior.settings.rejects_publishes
+    if not can_reject or not (limit := exceeded_limit(transfer)):
+        return ""
+    text = _(
+        "it rejects messages over its limit (%s), and the other queues behind the exchange then receive them again "
+        "with every retry. Raise the limit, or send to each queue separately."
+    )
+    return text % limit
+
+
+def _priority_risk(transfer: Transfer) -> str:
+    source, destination = transfer.source, transfer.behavior
+    # A FIFO destination keeps the order in which the source delivers.
+    if source is None or destination.priorities in (source.priorities, Priorities()):
+        return ""
+    if transfer.priorities is None:
+        return _(
+            "it orders messages by priority differently than the source does, and not all messages could be "
+            "inspected. Accept this risk if publishers do not set the priority property."
+        )
+    if len({destination.priorities.level_of(priority) for priority in transfer.priorities}) <= 1:
+        return ""
+    return _("the messages have different priorities, and it orders them differently than the source does.")

@@ -1,0 +1,311 @@
+"""The queues that a redrive or a replay publishes to, described for the checks in ``conservation``."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from pydantic import Field
+from typing_extensions import TypedDict  # Pydantic needs this implementation on Python 3.11.
+
+from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.topology import Binding, Topology
+from brokers.adapters.listing import all_rows
+from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
+from brokers.adapters.types import Queue, QueueKey
+from brokers.framework.operations.base import Job, refuse_if
+from brokers.framework.operations.conservation import (
+    Baseline,
+    Tally,
+    Transfer,
+    baseline_of,
+    count_retained,
+    note_consumers,
+    preflight,
+    recount_bounded,
+)
+from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
+from brokers.framework.operations.risks import risk_refusal
+from brokers.utils.translatable import gettext as _
+
+ROUTING_TIMEOUT_S: Final = 2.0
+"""Time for tracing routing keys. If that is not enough, every queue behind the exchange counts as a destination."""
+MAX_SINGLE_LOOKUPS: Final = 20
+"""With more destinations, one list of all queues is cheaper than a request for each."""
+RECHECK_INTERVAL_S: Final = 1.0
+RECHECK_BACKOFF_FACTOR: Final = 4
+KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})
+
+
+class Load(TypedDict):
+    """The messages that one queue receives. A plan stores these by queue name in ``params.destinations``."""
+
+    messages: int
+    bytes: int
+    is_exact: bool
+    """False if the numbers are an upper bound."""
+
+
+class DestinationParameters(TransferParameters, QueueParameters):
+    """The parameters of an operation that publishes messages of one queue to other queues."""
+
+    count: Internal[int] = Field(default=0, description="Number of selected messages.")
+    destinations: Internal[dict[str, Load]] = Field(
+        default={}, description="Expected load of each destination queue."
+    )
+    returns_to: Internal[list[str]] = Field(
+        default=[], description="Destinations that held the messages before."
+    )
+    priorities: Internal[list[int | None] | None] = Field(
+        default=None, description="Distinct message priorities, if all messages were inspected."
+    )
+
+    @property
+    def has_exchange(self) -> bool:
+        """True if the messages are published to an exchange other than the default exchange."""
+        return False
+
+
+class Sample:
+    """``total`` selected messages, with a ``summary`` of those that were inspected.
+
+    Messages are grouped by key: their routing key or destination queue. If ``total_bytes`` is not given, it is
+    extrapolated from the inspected messages.
+    """
+
+    def __init__(self, total: int, summary: MessageSummary, total_bytes: int | None = None) -> None:
+        self.total, self.summary = total, summary
+        self.counts, self.sizes = summary.counts, summary.sizes
+        projected_bytes = self.sizes.total() * total // max(1, self.counts.total())
+        self._total_bytes = projected_bytes if total_bytes is None else total_bytes
+
+    @property
+    def uninspected(self) -> int:
+        """The number of messages that were not inspected, and whose destination is therefore unknown."""
+        return max(0, self.total - self.counts.total())
+
+    @property
+    def is_complete(self) -> bool:
+        """True if the properties of all messages are known."""
+        return self.summary.inspected >= self.total
+
+    def load(self, keys: Collection[str], *, is_exact: bool = True) -> Load:
+        """Return the messages and bytes for a queue that receives ``keys``, plus all uninspected messages."""
+        return Load(
+            messages=sum(self.counts[key] for key in keys) + self.uninspected,
+            bytes=sum(self.sizes[key] for key in keys) + max(0, self._total_bytes - self.sizes.total()),
+            is_exact=is_exact,
+        )
+
+    def with_key(self, key: str) -> Sample:
+        """Return the whole selection as if it were inspected and every message had ``key``."""
+        load, merged = self.load(self.counts), MessageSummary()
+        merged.counts[key], merged.sizes[key] = load["messages"], load["bytes"]
+        return Sample(self.total, merged, load["bytes"])
+
+    def loads_by_key(self, more_queues: Iterable[str] = ()) -> dict[str, Load]:
+        """Return the messages and bytes per queue, if each key is a queue name.
+
+        ``more_queues`` are other queues that may receive uninspected messages.
+        """
+        names = {*self.counts, *(more_queues if self.uninspected else ())} - {""}
+        is_exact = not self.uninspected or len(names) == 1
+        return {name: self.load([name], is_exact=is_exact) for name in sorted(names)}
+
+    def warnings(self, cluster: Cluster) -> Iterator[str]:
+        if self.summary.has_deduplication_header:
+            text = _("The header %s is removed, because queues would drop the messages as duplicates.")
+            yield text % DEDUPLICATION_HEADER
+        if self.is_complete:
+            return
+        text = _("Only the first %s messages were inspected for their destinations and properties.")
+        yield text % f"{self.summary.inspected:,}"
+        if cluster.client_publisher() is not None:
+            yield _("The run stops at the first message that would be altered, unless you accept that risk.")
+
+
+def loads_through(cluster: Cluster, vhost: str, exchange: str, sample: Sample) -> dict[str, Load]:
+    """Return the messages and bytes per queue that ``exchange`` routes to. ``sample`` is keyed by routing key."""
+    if not exchange:
+        return sample.loads_by_key()
+    topology = cluster.topology()
+    queues, exchange_types = _reachable(topology, vhost, exchange)
+    if (histories := cluster.histories()) is not None:
+        # A history is meant to discard old messages, and only holds copies of what its queue receives.
+        queues -= {histories.stream_name(key) for key in histories.limits_by_queue() if key[0] == vhost}
+    routed = None
+    if queues and exchange_types <= KEY_ROUTED_TYPES:
+        routed = _keys_by_queue(topology, vhost, exchange, sample.counts)
+    if routed is None:
+        return {name: sample.load(sample.counts, is_exact=False) for name in sorted(queues)}
+    loads = {name: sample.load(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)}
+    return {name: load for name, load in loads.items() if load["messages"]}
+
+
+def _keys_by_queue(
+    topology: Topology, vhost: str, exchange: str, keys: Collection[str]
+) -> Mapping[str, list[str]] | None:
+    """Return the routing keys that reach each queue, or None if they cannot be traced."""
+    keys_by_queue = defaultdict(list)
+    try:
+        routes = topology.route_all(vhost, exchange, keys)
+        deadline = time.monotonic() + ROUTING_TIMEOUT_S
+        for number, (key, routed) in enumerate(zip(keys, routes, strict=True)):
+            if number and time.monotonic() > deadline:
+                return None
+            for reached in routed.reached:
+                keys_by_queue[reached.queue].append(key)
+    except TemporarilyUnavailable:
+        raise
+    except RequestRejected:  # only the broker knows the route
+        return None
+    return keys_by_queue
+
+
+def _reachable(topology: Topology, vhost: str, start: str) -> tuple[set[str], set[str]]:
+    """Return the queues behind an exchange, and the types of the exchanges on the way."""
+    queues, types, seen, pending = set[str](), set[str](), {start}, [start]
+    while pending:
+        try:
+            exchange = topology.exchange(vhost, pending.pop())
+        except NotFound:  # an alternate exchange does not have to exist
+            continue
+        types.add(exchange.type)
+        bindings = _bindings_from(topology, vhost, exchange.name)
+        queues |= {binding.destination for binding in bindings if binding.kind == "queue"}
+        following = {binding.destination for binding in bindings if binding.kind != "queue"}
+        following |= {exchange.alternate} if exchange.alternate else set()
+        pending += following - seen
+        seen |= following
+    return queues, types
+
+
+def _bindings_from(topology: Topology, vhost: str, exchange: str) -> list[Binding]:
+    return all_rows(lambda query: topology.bindings(vhost, source=exchange, query=query))
+
+
+def destination_params(loads: Mapping[str, Load], sample: Sample, origins: Iterable[str]) -> dict[str, Any]:
+    """Return the parameters that ``Destinations`` reads. ``origins`` are destinations that held the messages."""
+    return {
+        "destinations": dict(loads),
+        "returns_to": sorted(loads.keys() & set(origins)),
+        "priorities": sorted(sample.summary.priorities) if sample.is_complete else None,
+    }
+
+
+class Destinations:
+    """Tracks the queues that a redrive or replay publishes to, to check their limits and count arrivals."""
+
+    def __init__(self, cluster: Cluster, vhost: str, params: DestinationParameters) -> None:
+        self._cluster = cluster
+        self._vhost = vhost
+        self._params = params
+        self._loads: Mapping[str, Load] = params.destinations
+        self._next_check = 0.0
+        self._baselines: dict[str, Baseline] = {}
+
+    def start(self, job: Job) -> None:
+        """Count the destinations before the first message is sent, or resume with the counts in the cursor."""
+        if "baselines" in job.cursor:
+            self._baselines = dict(job.cursor["baselines"])
+            return
+        queues = self._cluster.recount_all(self._existing_queues())
+        if job.cursor or job.was_interrupted:  # The counts may include messages of this operation.
+            queues = [queue.without_counts() for queue in queues]
+        self._baselines = {queue.name: baseline_of(queue) for queue in queues}
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the initial queue counts, which the operation must save with its checkpoints and its result."""
+        return {"baselines": dict(self._baselines)} if self._baselines else {}
+
+    def transfers(self, *, waits_for_sizes: bool = True) -> list[Transfer]:
+        """Return a ``Transfer`` per destination queue, with its current settings and message counts."""
+        queues = self._existing_queues()
+        if not queues:
+            return []
+        source = self._cluster.queue(self._params.vhost, self._params.name)
+        behaviors = self._cluster.topology().behaviors([source, *queues])
+        transfers, priorities = [], self._params.priorities
+        copies = sum(load["messages"] for load in self._loads.values())
+        for queue in recount_bounded(self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes):
+            load, behavior = self._loads[queue.name], behaviors[queue.key]
+            transfers.append(
+                Transfer(
+                    queue,
+                    behavior,
+                    load["messages"],
+                    load["bytes"],
+                    source=behavior if queue.name in self._params.returns_to else behaviors[source.key],
+                    priorities=None if priorities is None else frozenset(priorities),
+                    is_fanned_out=self._params.has_exchange and copies > self._params.count,
+                )
+            )
+        return transfers
+
+    def recheck(self, count_handled: Callable[[], int]) -> None:
+        """Raise ``PreconditionFailed`` if a new risk was not accepted. Checks at most once per interval.
+
+        ``count_handled`` is called after the destinations are read, so that no message counts both as present
+        and as still to come.
+        """
+        started = time.monotonic()
+        if started < self._next_check:
+            return
+        # After the first check, the run's own messages keep the statistics out of date.
+        transfers, handled = self.transfers(waits_for_sizes=not self._next_check), count_handled()
+        for queue in (transfer.destination for transfer in transfers):
+            if queue.name in self._baselines:
+                self._baselines[queue.name] = note_consumers(self._baselines[queue.name], queue)
+        remainders = [
+            _remainder(transfer, handled, self._baselines.get(transfer.destination.name))
+            for transfer in transfers
+        ]
+        risks = [risk for remainder in remainders for risk in preflight(remainder)]
+        refuse_if(risk_refusal(risks, self._params))
+        # A check of many destinations is slow. Check less often then, so that most time is spent on sending.
+        now = time.monotonic()
+        self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
+
+    def tallies(self, result: Mapping[str, Any], undelivered: int) -> Iterator[Tally]:
+        """Count the messages that each destination retained.
+
+        ``undelivered`` messages were not sent. Their destinations are unknown, so they are subtracted from every
+        queue.
+        """
+        transfers = self.transfers(waits_for_sizes=False)
+        queues = self._cluster.recount_all([transfer.destination for transfer in transfers])
+        for transfer, queue in zip(transfers, queues, strict=True):
+            load = self._loads[queue.name]
+            if baseline := result.get("baselines", {}).get(queue.name):
+                sent = replace(transfer, destination=queue, messages=max(0, load["messages"] - undelivered))
+                yield count_retained(sent, baseline, is_upper_bound=not load["is_exact"])
+
+    def _existing_queues(self) -> list[Queue]:
+        keys: list[QueueKey] = [(self._vhost, name) for name in self._loads]
+        if len(keys) > MAX_SINGLE_LOOKUPS:
+            listed = {queue.key: queue for queue in self._cluster.snapshot().queues}
+            return [listed[key] for key in keys if key in listed]
+        queues = []
+        for key in keys:
+            try:
+                queues.append(self._cluster.queue(*key))
+            except NotFound:  # the run reports its messages as unroutable
+                continue
+        return queues
+
+
+def _remainder(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
+    """Return the minimum that remains of ``transfer`` after ``handled`` messages were sent to any destination."""
+    total, queue = transfer.messages or 0, transfer.destination
+    messages = max(0, total - handled)
+    # Counts are unknown during a leader election, and sizes while messages arrive. Neither is a reason to stop.
+    queue = replace(queue, messages=queue.messages or 0, bytes=queue.bytes or 0)
+    size = transfer.bytes or 0
+    if handled:  # Sizes vary, so all growth of the destination is attributed to the transfer.
+        before = baseline["bytes"] if baseline else None
+        size = max(0, (before or 0) + size - (queue.bytes or 0))
+    return replace(transfer, destination=queue, messages=messages, bytes=size)

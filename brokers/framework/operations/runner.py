@@ -1,0 +1,225 @@
+"""Confirms and runs operations, and records their outcome."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, Final
+
+from django.db import IntegrityError, transaction
+from django.utils import timezone, translation
+
+from brokers.adapters.errors import ClusterError, RequestRejected
+from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
+from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
+from brokers.framework.operations.bulk import MANY_SUFFIX
+from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.verification import conclude
+from brokers.models import Cluster, Operation
+from brokers.utils import trace_context
+from brokers.utils.authorization import Principal, authorize
+from brokers.utils.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
+
+HEARTBEAT_TIMEOUT: Final = timedelta(minutes=2)
+"""A running operation without updates for this long is assumed to have lost its process."""
+
+START_TIMEOUT: Final = timedelta(minutes=10)
+"""A confirmed operation that has not started within this time has lost its process or its task."""
+
+
+class AlreadyInProgress(RequestRejected):
+    """An operation of the same type is already in progress on the same target."""
+
+
+class KeyReused(RequestRejected):
+    """An idempotency key was sent again with a different request."""
+
+
+def confirm(
+    kind: OperationType,
+    cluster: Cluster,
+    plan: Plan,
+    *,
+    created_by: Any = None,
+    reason: str = "",
+    rate: int | None = None,
+    request: str = "",
+) -> Operation:
+    """Record that ``created_by`` confirmed ``plan``, without changing the cluster.
+
+    Raises ``AlreadyInProgress``, and ``AccessDenied`` if ``created_by`` or the principal of ``cluster`` lacks a
+    required permission.
+    """
+    principal = cluster.principal or (None if created_by is None else Principal(created_by))
+    username = "" if created_by is None else created_by.get_username()
+    plan = replace(plan, params=kind.with_requester(kind.load(plan.params), username, reason))
+    authorize(principal, cluster.slug, kind.requirements(cluster, plan.params))
+    kind = kind.executor_for(plan.params)
+    with translation.override("en"):  # stored in English; ``format_target`` translates it
+        target = kind.target(plan.params)
+    try:
+        with transaction.atomic():
+            return Operation.objects.create(
+                kind=kind.name,
+                cluster=cluster,
+                target=target,
+                params=plan.params.as_json(),
+                plan=plan.as_json(),
+                state=Operation.State.CONFIRMED,
+                created_by=created_by,
+                reason=reason,
+                rate=rate,
+                request=request,
+            )
+    except IntegrityError:
+        raise AlreadyInProgress(
+            _("The same operation is already in progress; see Operations. Nothing was changed.")
+        ) from None
+
+
+def plan_and_confirm(
+    kind: OperationType, cluster: Cluster, params: Mapping[str, Any] | Parameters, **options: Any
+) -> Operation:
+    """Plan and confirm an operation without showing the plan. Raises ``ClusterError`` if it is refused."""
+    plan = kind.plan(cluster, cluster.adapter(), kind.load(params))
+    refuse_if(plan.refusal)
+    return confirm(kind, cluster, plan, **options)
+
+
+def start(
+    kind: OperationType,
+    cluster: Cluster,
+    plan: Plan,
+    *,
+    created_by: Any,
+    request: str = "",
+    secret: str = "",
+    **options: Any,
+) -> Operation:
+    """Confirm ``plan`` and run it inline, or in a worker if it is a background operation.
+
+    ``request`` is an idempotency key: repeated calls by ``created_by`` return the first call's operation. Raises
+    ``AlreadyInProgress``. A cluster error results in a failed operation, not an exception.
+    """
+    if (existing := find_by_idempotency_key(kind, cluster, created_by, request)) is not None:
+        return existing
+    try:
+        operation = confirm(kind, cluster, plan, created_by=created_by, request=request, **options)
+    except AlreadyInProgress:
+        # A concurrent call with the same key may have started it.
+        if (existing := find_by_idempotency_key(kind, cluster, created_by, request)) is not None:
+            return existing
+        raise
+    if isinstance(OPERATION_TYPES[operation.kind], BackgroundOperation):
+        worker.start(operation)
+        return operation
+    with with_secret(secret or plan.params.reveal_secret()):
+        return run(operation)
+
+
+def find_by_idempotency_key(
+    kind: OperationType, cluster: Cluster, created_by: Any, request: str
+) -> Operation | None:
+    """Return the operation that ``created_by`` started earlier with the idempotency key ``request``, if any.
+
+    Raises ``KeyReused`` if that operation has another type or cluster, and ``AccessDenied`` if the principal of
+    ``cluster`` could not start it now.
+    """
+    operation = Operation.objects.filter(created_by=created_by, request=request).first() if request else None
+    if operation is None:
+        return None
+    if operation.cluster_id != cluster.pk or operation.kind.removesuffix(MANY_SUFFIX) != kind.name:
+        raise KeyReused(
+            _("The idempotency key %r was used for a different operation. Send a new key.") % request
+        )
+    cluster.authorize(requirements_of(operation))
+    return operation
+
+
+def run(operation: Operation) -> Operation:
+    """Run a confirmed operation in this thread and record the outcome. Do nothing if it has started."""
+    confirmed = Operation.objects.filter(pk=operation.pk, state=Operation.State.CONFIRMED)
+    if not confirmed.update(state=Operation.State.RUNNING):
+        operation.refresh_from_db()
+        return operation
+    with trace_context.operation_span(operation.pk, operation.kind, operation.cluster.slug) as span:
+        return _run(operation, span)
+
+
+def _run(operation: Operation, span: trace_context.Span) -> Operation:
+    operation.state, operation.started = Operation.State.RUNNING, timezone.now()
+    operation.save()
+    kind = OPERATION_TYPES[operation.kind]
+
+    def report(percent: int, step: str) -> None:
+        operation.progress, operation.step = percent, step
+        operation.save(update_fields=["progress", "step", "changed"])
+        span.add_event("step", step=step, percent=percent)
+
+    try:
+        cluster, params = operation.cluster.adapter(), kind.load(operation.params)
+        outcome = conclude(kind, cluster, params, kind.run(cluster, params, report))
+    except ClusterError as error:
+        operation.state, operation.error = Operation.State.FAILED, str(error)
+        span.set_error(str(error))
+    except BaseException:
+        operation.state, operation.error = Operation.State.FAILED, _("internal error; see the console log")
+        _finish(operation)
+        raise
+    else:
+        operation.state, operation.result, operation.progress = outcome.state, outcome.result, 100
+        operation.step, operation.error = outcome.step, outcome.error
+        if outcome.error:
+            span.set_error(outcome.error)
+    _finish(operation)
+    requester = operation.created_by or "the console"
+    logger.info("operation %s (%s) by %s: %s", operation.pk, operation, requester, operation.state)
+    return operation
+
+
+def fail(operation: Operation, reason: str) -> None:
+    operation.state, operation.error = Operation.State.FAILED, reason
+    _finish(operation)
+
+
+def fail_abandoned() -> int:
+    """Fail the operations whose process died, and return their number.
+
+    Background operations are skipped, because another worker resumes them.
+    """
+    now = timezone.now()
+    timeouts = (
+        (
+            Operation.State.RUNNING,
+            HEARTBEAT_TIMEOUT,
+            _(
+                "The process running this operation stopped before it finished. The change may or "
+                "may not have been applied."
+            ),
+        ),
+        (
+            Operation.State.CONFIRMED,
+            START_TIMEOUT,
+            _("The process for this operation stopped before it started. Nothing was changed."),
+        ),
+    )
+    return sum(
+        Operation.objects.filter(state=state, changed__lt=now - timeout)
+        .exclude(kind__in=background_type_names())
+        .update(
+            state=Operation.State.FAILED,
+            error=message,
+            finished=now,
+            changed=now,
+        )
+        for state, timeout, message in timeouts
+    )
+
+
+def _finish(operation: Operation) -> None:
+    operation.finished = timezone.now()
+    operation.save()

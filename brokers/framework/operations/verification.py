@@ -1,0 +1,74 @@
+"""Decides how an operation ends, after reading its outcome back from the cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from brokers.adapters.errors import ClusterError
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
+from brokers.framework.operations.parameters import P
+from brokers.framework.operations.readback import FinalProblem
+from brokers.models import Operation
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import join_texts
+
+RETRY_TIMEOUT_S: Final = 10.0
+"""Time for which the verification is retried while the cluster is unavailable."""
+POLL_INTERVAL_S: Final = 0.25
+MAX_PROBLEMS_IN_SUMMARY: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The final values of the fields of ``Operation`` with the same names."""
+
+    state: Operation.State
+    result: dict[str, Any]
+    step: str = ""
+    error: str = ""
+
+
+def conclude(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> Outcome:
+    """Verify the ``result`` of a finished run. This is the only way for an operation to reach the state ``DONE``.
+
+    All discrepancies are stored in ``result["problems"]``. They make the operation partial if its type allows
+    that, and failed otherwise.
+    """
+    problems = _read_back(kind, cluster, params, result)
+    if not problems:
+        return Outcome(Operation.State.DONE, dict(result), kind.summary(result))
+    stored = {**result, "problems": problems}
+    if kind.has_partial_success(params, result, problems):
+        summary = join_texts(
+            " ", (_("Partially completed."), kind.summary(result), *_truncate_problems(problems))
+        )
+        return Outcome(Operation.State.PARTIAL, stored, summary)
+    return Outcome(Operation.State.FAILED, stored, error=join_texts(" ", _truncate_problems(problems)))
+
+
+def _read_back(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> list[str]:
+    started = time.monotonic()
+    while True:
+        try:
+            problems, timeout = list(kind.verify_result(cluster, params, result)), kind.verify_timeout_s
+        except ClusterError as error:
+            problems = [
+                _("The result could not be verified (%s). Check the cluster before retrying.") % error
+            ]
+            timeout = RETRY_TIMEOUT_S if isinstance(error, RETRYABLE_ERRORS) else 0.0
+        if (
+            all(isinstance(problem, FinalProblem) for problem in problems)
+            or time.monotonic() - started >= timeout
+        ):
+            return problems
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _truncate_problems(problems: list[str]) -> list[str]:
+    if len(problems) <= MAX_PROBLEMS_IN_SUMMARY:
+        return problems
+    return [*problems[:MAX_PROBLEMS_IN_SUMMARY], _("Problems in total: %s.") % f"{len(problems):,}"]

@@ -1,0 +1,400 @@
+"""Runs background operations, one process per operation, resuming from the last saved step.
+
+A process takes a lease on the operation and keeps renewing it. If the process dies, another resumes from the
+cursor when the lease expires, or immediately if it can detect the exit. Every write is conditional on the lease
+token, so a process that was presumed dead cannot write.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Generator, Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from celery import current_app
+from django.db import DatabaseError, transaction
+from django.db.models import F, Q
+from django.utils import timezone
+from kombu.exceptions import OperationalError
+
+from brokers.adapters.errors import ClusterError
+from brokers.framework.operations import OPERATION_TYPES, background_type_names
+from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
+from brokers.framework.operations.verification import conclude
+from brokers.models import Operation
+from brokers.utils import leases, trace_context
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import join_texts
+
+logger = logging.getLogger(__name__)
+
+TASK_NAME: Final = "brokers.tasks.run_operation"
+LEASE_DURATION: Final = timedelta(seconds=20)
+"""A process that has not renewed its lease for this long is presumed dead."""
+TIME_SLICE_S: Final = 20.0
+"""Time after which a worker re-enqueues an operation, so that other operations can run."""
+RETRY_TIMEOUT_S: Final = 120.0
+"""Time without progress, while the cluster is unavailable, after which an operation fails."""
+SLEEP_INTERVAL_S: Final = 0.25
+"""Interval at which a sleeping run checks for pause and cancel requests."""
+POLL_INTERVAL_S: Final = 0.5
+"""Interval at which ``run_to_completion`` polls an operation that another process runs."""
+
+State = Operation.State
+
+
+class _LeaseLost(Exception):
+    """Another process has taken over the operation, or it has ended."""
+
+
+def start(operation: Operation) -> None:
+    """Enqueue ``operation`` for a worker once the current transaction commits.
+
+    If the task cannot be sent, the periodic resume task picks the operation up.
+    """
+    transaction.on_commit(lambda: enqueue(operation.pk))
+
+
+def enqueue(pk: int) -> None:
+    """Send the task that runs an operation."""
+    try:
+        current_app.send_task(TASK_NAME, [pk], retry=False)
+    except (OperationalError, OSError) as error:
+        logger.warning(
+            "could not send the task for operation %d, which waits for the next periodic check: %s", pk, error
+        )
+
+
+def unclaimed_operations() -> list[int]:
+    """Return the primary keys of up to 100 runnable background operations that have no lease."""
+    queryset = Operation.objects.filter(
+        kind__in=background_type_names(), state__in=(State.CONFIRMED, State.RUNNING)
+    )
+    return list(leases.unleased(queryset, LEASE_DURATION).order_by("pk").values_list("pk", flat=True)[:100])
+
+
+def pause(operation: Operation) -> None:
+    """Pause an operation before its next step, until ``resume`` is called."""
+    queryset = Operation.objects.filter(pk=operation.pk)
+    _request_action(queryset, Operation.ControlRequest.PAUSE)
+    # No process would see the request for an unleased operation, so pause it directly.
+    leases.unleased(queryset, LEASE_DURATION).filter(state=State.RUNNING, attempts=0).update(
+        state=State.PAUSED, control_request="", lease="", changed=timezone.now()
+    )
+
+
+def pause_all(reason: str) -> None:
+    """Pause all open operations and mark them as interrupted, because their saved progress may be stale."""
+    queryset = Operation.objects.filter(state__in=(State.CONFIRMED, State.RUNNING))
+    queryset.update(
+        control_request=Operation.ControlRequest.PAUSE,
+        attempts=F("attempts") + 1,
+        step=reason,
+        changed=timezone.now(),
+    )
+
+
+def cancel(operation: Operation) -> None:
+    """Cancel an operation before its next step. Completed work is not undone.
+
+    If its process died during a step, a worker must roll that step back first.
+    """
+    queryset = Operation.objects.filter(pk=operation.pk)
+    _request_action(queryset, Operation.ControlRequest.CANCEL)
+    unleased = leases.unleased(queryset, LEASE_DURATION).filter(
+        state__in=(State.CONFIRMED, State.RUNNING, State.PAUSED)
+    )
+    # A paused operation was already rolled back when it was paused.
+    if unleased.filter(Q(attempts=0) | Q(state=State.PAUSED)).update(
+        state=State.CANCELLED, control_request="", lease="", finished=timezone.now(), changed=timezone.now()
+    ):
+        operation.refresh_from_db()
+        # An earlier release may have stored a type that was removed since.
+        kind = OPERATION_TYPES.get(operation.kind)
+        if isinstance(kind, BackgroundOperation):  # store the partial result
+            operation.result = kind.partial_result(operation.cursor)
+            queryset.update(result=operation.result)
+    elif unleased.exists():
+        start(operation)
+
+
+def resume(operation: Operation) -> None:
+    """Resume a paused operation, or withdraw a pending pause request."""
+    queryset = Operation.objects.filter(pk=operation.pk)
+    if not queryset.filter(state=State.PAUSED).update(
+        state=State.RUNNING, control_request="", lease="", leased_until=None, changed=timezone.now()
+    ):
+        queryset.filter(control_request=Operation.ControlRequest.PAUSE).update(
+            control_request="", changed=timezone.now()
+        )
+    start(operation)
+
+
+def set_rate(operation: Operation, rate: int | None) -> None:
+    """Limit the operation to ``rate`` units per second from its next step. None removes the limit."""
+    Operation.objects.filter(pk=operation.pk).update(rate=rate, changed=timezone.now())
+
+
+def run_slice(
+    pk: int, seconds: float = TIME_SLICE_S, on_step: Callable[[Operation], None] | None = None
+) -> bool:
+    """Run an operation for about ``seconds``, and return whether the caller must run or enqueue it again.
+
+    ``on_step`` is called with the ``Operation`` after every checkpoint. Returns False if the operation is paused,
+    has ended, or is leased by another process.
+    """
+    operation = _claim(pk)
+    if operation is None:
+        return False
+    with trace_context.operation_span(pk, operation.kind, operation.cluster.slug) as span:
+        run = _Attempt(operation, on_step, span)
+        try:
+            with leases.keep_alive(Operation.objects.filter(pk=pk), LEASE_DURATION, operation.lease):
+                return run.execute(time.monotonic() + seconds)
+        except _LeaseLost:
+            logger.info("operation %d was taken over by another process", pk)
+            return False
+
+
+def run_to_completion(operation: Operation, on_step: Callable[[Operation], None] | None = None) -> None:
+    """Run a background operation in this thread until it ends, and refresh ``operation``.
+
+    If a worker holds the operation's lease, wait for the worker instead.
+    """
+    while operation.state in Operation.OPEN_STATES:
+        if not run_slice(operation.pk, on_step=on_step):
+            operation.refresh_from_db()
+            if operation.state in Operation.OPEN_STATES:
+                time.sleep(POLL_INTERVAL_S)
+
+
+def _request_action(queryset: Any, control_request: str) -> None:
+    queryset.filter(state__in=(State.CONFIRMED, State.RUNNING)).update(
+        control_request=control_request, changed=timezone.now()
+    )
+
+
+def _claim(pk: int) -> Operation | None:
+    now = timezone.now()
+    queryset = Operation.objects.filter(pk=pk, state__in=(State.CONFIRMED, State.RUNNING))
+    token = leases.acquire(queryset, LEASE_DURATION, state=State.RUNNING, changed=now)
+    if not token:
+        return None
+    operation = Operation.objects.select_related("cluster", "created_by").get(pk=pk)
+    if operation.lease != token:
+        return None
+    if operation.started is None:
+        operation.started = now
+        Operation.objects.filter(pk=pk).update(started=now)
+    return operation
+
+
+class _Attempt:
+    """One process's attempt at running an operation."""
+
+    def __init__(
+        self, operation: Operation, on_step: Callable[[Operation], None] | None, span: trace_context.Span
+    ) -> None:
+        kind = OPERATION_TYPES[operation.kind]
+        if not isinstance(kind, BackgroundOperation):
+            raise TypeError(f"operation type {operation.kind!r} is not a background operation")
+        self._kind = kind
+        self._operation = operation
+        self._on_step = on_step
+        self._span = span
+        # The previous lease may have expired in the middle of a step.
+        self._was_interrupted = kind.runs_on_cluster or operation.attempts > 0
+        self._generator: Generator[Step, None, dict[str, Any]] | None = None
+        self._write(attempts=operation.attempts + 1)
+
+    def execute(self, deadline: float) -> bool:
+        """Run steps until ``deadline``, retrying transient errors. Return whether work remains."""
+        operation = self._operation
+        stuck_since: float | None = None
+        backoff = 0.0
+        while True:
+            previous_cursor = operation.cursor
+            try:
+                return self._sleep(backoff) and self._run_steps(deadline)
+            except RETRYABLE_ERRORS as error:
+                self._was_interrupted = True
+                now = time.monotonic()
+                if stuck_since is None or operation.cursor != previous_cursor:
+                    stuck_since, backoff = now, 0.0
+                if now - stuck_since > RETRY_TIMEOUT_S:
+                    self._fail(
+                        _("%(error)s (for more than %(time)s s)")
+                        % {"error": error, "time": f"{RETRY_TIMEOUT_S:.0f}"}
+                    )
+                    return False
+                self._write(step=_("waiting: %s") % error)
+                backoff = min(max(SLEEP_INTERVAL_S, 2 * backoff), 5.0)
+            except ClusterError as error:
+                self._fail(str(error))
+                return False
+            except (_LeaseLost, DatabaseError):
+                raise
+            except Exception:
+                self._fail(_("internal error; see the console log"))
+                raise
+
+    def _run_steps(self, deadline: float) -> bool:
+        operation = self._operation
+        cluster = operation.cluster.adapter()
+        if self._was_interrupted:
+            self._kind.rollback(cluster, operation.cursor)
+        if self._handle_stop_request():
+            return False
+        steps = self._generator = self._kind.steps(cluster, self._job)
+        try:
+            while True:
+                started_at, rate = time.monotonic(), operation.rate
+                with trace_context.span("step") as span:
+                    try:
+                        step = next(steps)
+                    except StopIteration as end:
+                        self._finish(end.value)
+                        return False
+                    span.set_attributes(note=step.note, done=step.done, units=step.cost)
+                    self._checkpoint(step)
+                if self._handle_stop_request(step.is_uninterruptible):
+                    return False
+                if step.is_uninterruptible:
+                    continue
+                if operation.rate and not self._sleep(
+                    step.cost / operation.rate - (time.monotonic() - started_at)
+                ):
+                    return False
+                if operation.rate != rate:
+                    return self._release()
+                if time.monotonic() >= deadline:
+                    return self._release()
+        finally:
+            steps.close()
+
+    @property
+    def _job(self) -> Job:
+        operation = self._operation
+        return Job(
+            operation.pk,
+            self._kind.load(operation.params),
+            operation.cursor,
+            operation.rate,
+            self._was_interrupted,
+        )
+
+    def _checkpoint(self, step: Step) -> None:
+        self._was_interrupted = self._kind.runs_on_cluster
+        self._write(
+            cursor=dict(step.cursor),
+            finished_units=step.done,
+            total_units=step.total,
+            progress=percent(step.done, step.total),
+            step=step.note,
+        )
+        if self._on_step is not None:
+            self._on_step(self._operation)
+
+    def _handle_stop_request(self, is_uninterruptible: bool = False) -> bool:
+        """Apply a pending pause or cancel request. Return whether it ends this attempt."""
+        operation = self._operation
+        operation.refresh_from_db(fields=["control_request", "rate"])
+        if operation.control_request == Operation.ControlRequest.CANCEL:
+            self._halt()
+            self._end(State.CANCELLED)
+            return True
+        if operation.control_request == Operation.ControlRequest.PAUSE and not is_uninterruptible:
+            self._halt()
+            # The next attempt must know if work may have been done past the saved cursor.
+            attempts = int(self._was_interrupted)
+            self._write(
+                state=State.PAUSED,
+                control_request="",
+                attempts=attempts,
+                release=True,
+                **self._cleared_instructions,
+            )
+            return True
+        return False
+
+    def _halt(self) -> None:
+        """Stop all local and remote work, which must happen before the operation is paused or ended."""
+        if self._generator is not None:
+            self._generator.close()
+        if self._was_interrupted:
+            self._kind.halt(self._operation.cluster.adapter(), self._job)
+
+    def _sleep(self, seconds: float) -> bool:
+        """Sleep while renewing the lease. Return False if the operation was paused or canceled."""
+        deadline = time.monotonic() + seconds
+        while (remaining := deadline - time.monotonic()) > 0:
+            time.sleep(min(remaining, SLEEP_INTERVAL_S))
+            self._write()
+            if self._handle_stop_request():
+                return False
+        return True
+
+    def _release(self) -> bool:
+        """Release the lease cleanly, so that the next attempt can resume without a rollback."""
+        self._write(attempts=int(self._was_interrupted), release=True)
+        return True
+
+    def _finish(self, result: Mapping[str, Any]) -> None:
+        operation = self._operation
+        outcome = conclude(self._kind, operation.cluster.adapter(), self._kind.load(operation.params), result)
+        self._write(
+            state=outcome.state,
+            result=outcome.result,
+            progress=100,
+            step=outcome.step,
+            error=outcome.error,
+            finished=timezone.now(),
+            release=True,
+        )
+        self._report_end(outcome.state)
+
+    def _fail(self, reason: str) -> None:
+        try:
+            self._halt()
+        except ClusterError as error:
+            reason = join_texts("; ", dict.fromkeys((reason, str(error))))
+        finally:
+            self._end(State.FAILED, error=reason)
+
+    def _end(self, state: Operation.State, error: str = "") -> None:
+        result = self._kind.partial_result(self._operation.cursor)
+        fields = {"error": error, "result": result, **self._cleared_instructions}
+        self._write(state=state, control_request="", finished=timezone.now(), release=True, **fields)
+        self._report_end(state)
+
+    @property
+    def _cleared_instructions(self) -> dict[str, str]:
+        """The field values that remove the instructions for the user when the operation is paused or ends."""
+        return {"step": ""} if self._kind.has_instructions else {}
+
+    def _report_end(self, state: Operation.State) -> None:
+        operation = self._operation
+        self._span.set_attributes(operation__state=str(state))
+        if state == State.FAILED:
+            self._span.set_error(operation.error)
+        requester = operation.created_by or "the console"
+        logger.info("operation %s (%s) by %s: %s", operation.pk, operation, requester, state)
+        if self._on_step is not None:
+            self._on_step(operation)
+
+    def _write(self, *, release: bool = False, **changes: Any) -> None:
+        """Save ``changes`` and renew or release the lease. Raises ``_LeaseLost`` if it is no longer held."""
+        now = timezone.now()
+        queryset, token = Operation.objects.filter(pk=self._operation.pk), self._operation.lease
+        changes["changed"] = now
+        holds_lease = (
+            leases.release(queryset, token, **changes)
+            if release
+            else leases.renew(queryset, LEASE_DURATION, token, **changes)
+        )
+        if not holds_lease:
+            raise _LeaseLost
+        for name, value in changes.items():
+            setattr(self._operation, name, value)
