@@ -85,8 +85,8 @@ $(VENV)/.dev-installed: requirements/dev.lock requirements/setup.sh
 # Tests start hundreds of Python processes, so bytecode caching is enabled even if the environment disables it.
 PYTEST = home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
 	&& PYTHONDONTWRITEBYTECODE= MQ_HOME="$$home" $(BIN)/python -m pytest
-# One worker per core. The limit keeps the workers within the port ranges of tests/cluster/harness.py.
-PARALLEL = -n $(WORKERS) --maxprocesses 16 --dist loadfile --no-loadscope-reorder
+# The limit keeps the workers within the port ranges of tests/cluster/harness.py.
+PARALLEL = --maxprocesses 16 --dist loadfile --no-loadscope-reorder
 
 # Linters and tests run in parallel, and a failure of one does not stop the other.
 test: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
@@ -94,13 +94,15 @@ test: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 
 # "+" makes the output appear immediately despite --output-sync.
 pytest: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
-	+@$(PYTEST) --tier fast $(PARALLEL) --durations=10 --junitxml=reports/fast.xml $(PYTEST_ARGS)
+	+@$(PYTEST) --tier fast -n $(WORKERS) $(PARALLEL) --durations=10 --junitxml=reports/fast.xml $(PYTEST_ARGS)
 
 test-integration test-extended: test-%: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
 	@sh requirements/debian.sh integration
 	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
 	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
-	@$(PYTEST) --tier $* $(PARALLEL) --durations=25 --junitxml=reports/$*.xml $(PYTEST_ARGS)
+	@# These tests often wait for elections and timers, so they use more workers than cores.
+	@$(PYTEST) --tier $* -n $$(($(WORKERS) * 3 / 2)) $(PARALLEL) --durations=25 \
+		--junitxml=reports/$*.xml $(PYTEST_ARGS)
 
 # The reference release for tests and benchmarks. MQ_RABBITMQ_DIR selects an existing installation instead.
 rabbitmq: $(VENV)/.dev-installed

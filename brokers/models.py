@@ -1,7 +1,7 @@
 """The console's own data: registered clusters, operations, events and backups.
 
-Queues, messages and nodes are not stored here. They live in the cluster, and ``brokers.framework.live`` caches their
-state.
+Queues, messages and nodes are not stored here. They live in the cluster, and ``brokers.framework.live`` caches
+their state.
 """
 
 from __future__ import annotations

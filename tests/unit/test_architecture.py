@@ -16,11 +16,7 @@ def documented_packages(heading: str, prefix: str) -> list[str]:
     table = text.partition(f"| {heading} | Content |\n| --- | --- |\n")[2].partition("\n\n")[0]
     names = []
     for line in table.splitlines():
-        package, content = line.strip("|").split("|")
-        if "Feature packages" in package:
-            names += [f"brokers.features.{name}" for name in re.findall("`(.+?)`", content)]
-        else:
-            names += [prefix + name for name in re.findall("`(.+?)`", package)]
+        names += [prefix + name for name in re.findall("`(.+?)`", line.split("|")[1])]
     return names
 
 

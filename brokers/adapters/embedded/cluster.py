@@ -70,7 +70,7 @@ from brokers.embedded.engine.control.protocol import (
     BAD_PARAMS,
     BUSY,
     CONFLICT,
-    FENCED,
+    CONSOLE_REPLACED,
     NO_QUORUM,
     NOT_FOUND,
     OUTCOME_UNKNOWN,
@@ -96,7 +96,7 @@ _ERRORS: Final[Mapping[str, type[ClusterError]]] = {
     TIMEOUT: OutcomeUnknown,
     BAD_PARAMS: RequestRejected,
     CONFLICT: RequestRejected,
-    FENCED: RequestRejected,
+    CONSOLE_REPLACED: RequestRejected,
     NO_QUORUM: TemporarilyUnavailable,
     BUSY: TemporarilyUnavailable,
 }

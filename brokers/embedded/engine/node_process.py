@@ -32,7 +32,7 @@ from brokers.embedded.engine.management.browse import BrowseApi
 from brokers.embedded.engine.management.client_details import ClientDetailsApi
 from brokers.embedded.engine.management.clients import ClientRows, ClientsApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
-from brokers.embedded.engine.management.console_host import ConsoleFence, ConsoleHostApi
+from brokers.embedded.engine.management.console_host import ConsoleHostApi, ConsoleTokens
 from brokers.embedded.engine.management.dead_letter_survey import SurveyApi
 from brokers.embedded.engine.management.delayed_messages import DelayedApi
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
@@ -203,7 +203,12 @@ class Node:
         scheduler.on_tick(Phase.LEASE, lease.tick)
         self.directory = directory = Directory(metadata, local, peers)
         self.calls = Calls(
-            metadata, local, directory, peers, lease, fence=lambda *call: self.console_fence.run(*call)
+            metadata,
+            local,
+            directory,
+            peers,
+            lease,
+            run_with_token=lambda *call: self.console_tokens.run(*call),
         )
         return ClusterLayer(
             local, scheduler, clock, metadata, replication, peers, directory, lease, self.calls
@@ -343,8 +348,8 @@ class Node:
             self.machines,
             self._credentials,
         )
-        self.console_fence: ConsoleFence = ConsoleFence(*layers)
-        self.scheduler.on_tick(Phase.CONSOLE_FENCE, self.console_fence.tick)
+        self.console_tokens: ConsoleTokens = ConsoleTokens(*layers)
+        self.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)
         client_rows, traffic = ClientRows(*layers), TrafficApi(*layers)
         nodes = NodesApi(*layers, machines, self.draining, Balancer(cluster, self.queues, self.disks), view)
         scrub = Scrub(cluster, self.queues, self.replica_store, self.memberships)

@@ -1,4 +1,4 @@
-"""``python -m brokers.embedded.http_api --home MQ_HOME``: serve the HTTP ports of this machine's nodes until SIGTERM.
+"""``python -m brokers.embedded.http_api --home MQ_HOME``: serve the local nodes' HTTP ports until SIGTERM.
 
 The exit status is 0 after a clean shutdown, and 2 if the server could not start.
 """

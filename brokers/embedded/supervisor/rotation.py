@@ -1,4 +1,4 @@
-"""``mqconsole cluster rotate``: drives the steps of ``brokers.embedded.engine.management.rotation`` on all nodes."""
+"""``mqconsole cluster rotate``: drives the steps of ``engine.management.rotation`` on all nodes."""
 
 from __future__ import annotations
 

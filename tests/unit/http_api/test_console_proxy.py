@@ -15,7 +15,7 @@ import uvloop
 from uvicorn.server import ServerState
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
-from brokers.embedded.engine.control.gate import ConnectionLimiter
+from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.http_api.asgi import ManagementApp
 from brokers.embedded.http_api.console import proxy, signature
 from brokers.embedded.http_api.console.upstream import ConsoleAddress

@@ -13,7 +13,7 @@ import pytest
 from uvicorn.server import ServerState
 
 from brokers.embedded.engine.control.api import Authenticate
-from brokers.embedded.engine.control.gate import ConnectionLimiter
+from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.engine.control.protocol import access_refused
 from brokers.embedded.http_api import dispatch, login_queue
 from brokers.embedded.http_api.asgi import ManagementApp

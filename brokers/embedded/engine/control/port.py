@@ -13,7 +13,7 @@ from typing import Any, cast
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.config import cluster_bind_addresses
 from brokers.embedded.engine.control import auth
-from brokers.embedded.engine.control.gate import Admission, ConnectionLimiter
+from brokers.embedded.engine.control.connection_limiter import Admission, ConnectionLimiter
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed, decode
 from brokers.embedded.engine.safe_log import unauthenticated_log
 

@@ -73,7 +73,7 @@ TIMEOUT: Final = "timeout"
 BUSY: Final = "busy"
 UNAVAILABLE: Final = "unavailable"
 OUTCOME_UNKNOWN: Final = "outcome-unknown"
-FENCED: Final = "fenced"
+CONSOLE_REPLACED: Final = "console-replaced"
 INTERNAL: Final = "internal"
 
 

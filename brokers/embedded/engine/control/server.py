@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control import auth
-from brokers.embedded.engine.control.gate import Admission
+from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import (
     ATTACH,
     JOIN,

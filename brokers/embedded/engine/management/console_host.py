@@ -3,7 +3,7 @@
 Two consoles with separate SQLite databases would take each other's tasks and write to the same archive. The
 record is a tag of the reserved virtual host, so it is replicated.
 
-The record includes the console's *fencing token*, which is new for every claim. ``ConsoleFence`` refuses the calls
+The record includes the console's *fencing token*, which is new for every claim. ``ConsoleTokens`` refuses calls
 of a console with another token (decision 0108).
 """
 
@@ -14,8 +14,8 @@ from typing import Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import (
+    CONSOLE_REPLACED,
     CONSOLE_TOKEN,
-    FENCED,
     ControlError,
     Params,
     outcome_unknown,
@@ -51,7 +51,7 @@ class ConsoleHostApi(ManagementApi):
         await self._committer.commit(commands.set_vhost(CONSOLE_VHOST, "", tags))
 
 
-class ConsoleFence(Component):
+class ConsoleTokens(Component):
     """Runs the control calls that have a fencing token, on the node that receives them and again on a leader."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
@@ -60,14 +60,16 @@ class ConsoleFence(Component):
         """The token of each call in progress, by the timeout that interrupts it."""
 
     async def run(self, method: str, params: Params, handler: Method) -> object:
-        """Run ``handler``. Raise ControlError ``fenced`` if the token is not that of the current console."""
+        """Run ``handler``. Raise ControlError ``console-replaced`` if the token is outdated."""
         token = validate(params[CONSOLE_TOKEN], str, CONSOLE_TOKEN)
         # A claim is acknowledged only when every node with a lease has applied it. Without one, this node may be
         # on the old console's side of a partition.
         while not api.COMMANDS[method].works_in_minority and not self._lease.is_valid():
             await self._committer.await_result(self._broker.await_lease)
         if (host := self._successor(token)) is not None:
-            raise ControlError(FENCED, coded_text(TextCode.CONSOLE_REPLACED, method=repr(method), host=host))
+            raise ControlError(
+                CONSOLE_REPLACED, coded_text(TextCode.CONSOLE_REPLACED, method=repr(method), host=host)
+            )
         interrupt = asyncio.timeout(None)
         try:
             async with interrupt:

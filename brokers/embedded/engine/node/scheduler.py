@@ -26,7 +26,7 @@ Item = TypeVar("Item")
 class Phase(Enum):
     """The parts of a tick, in the order in which they run. Within a phase, work runs in order of registration."""
 
-    CONSOLE_FENCE = auto()
+    CONSOLE_TOKENS = auto()
     """Withdraws the calls of a replaced console, before a later phase could let them proceed."""
     LEASE = auto()
     """Renews the topology lease, on which the decisions of the later phases depend."""

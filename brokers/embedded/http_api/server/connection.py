@@ -12,7 +12,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from brokers.embedded.engine.control.gate import Admission
+from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.http_api.asgi import ON_AUTHENTICATED
 from brokers.embedded.http_api.console.proxy import CONNECTION
 from brokers.embedded.http_api.console.upstream import READ_BYTES

@@ -17,7 +17,7 @@ from uvicorn.server import ServerState
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import overview_rows
 from brokers.embedded.engine.control.client import ControlClient, cached_client, describe_error
-from brokers.embedded.engine.control.gate import ConnectionLimiter
+from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.engine.control.protocol import unavailable
 from brokers.embedded.engine.node.listeners.tls import TlsCertificates
 from brokers.embedded.http_api.asgi import ManagementApp

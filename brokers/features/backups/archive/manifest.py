@@ -88,7 +88,7 @@ class Round:
 
     Every message confirmed before ``moment`` (seconds since the epoch) is included. ``settled`` maps a group
     to the index up to which all entries apply; after it only publishes apply (see
-    ``brokers.features.backups.consistent_cut``). For groups that are not listed, all entries apply. ``behind`` lists
+    ``backups.consistent_cut``). For groups that are not listed, all entries apply. ``behind`` lists
     the groups that are not archived up to ``moment``; their new entries do not apply yet, because they may belong
     to another history. ``begun`` lists the queues whose archiving
     starts in this round, and ``gone`` the groups that were deleted or must restart from a new base snapshot.

@@ -15,7 +15,7 @@ from brokers.adapters.embedded import cluster as embedded
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, NodeConfig
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import CONSOLE_TOKEN, FENCED, TIMEOUT, ControlError
+from brokers.embedded.engine.control.protocol import CONSOLE_REPLACED, CONSOLE_TOKEN, TIMEOUT, ControlError
 from brokers.embedded.supervisor import console_host
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
@@ -43,7 +43,7 @@ def test_fenced_call_is_a_rejection_that_is_not_retried(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def send(command: api.Command[Any], **options: Any) -> None:
-        raise ControlError(FENCED, f"token {command.to_params()[CONSOLE_TOKEN]}")
+        raise ControlError(CONSOLE_REPLACED, f"token {command.to_params()[CONSOLE_TOKEN]}")
 
     console_host.ensure_token(tmp_path)
     monkeypatch.setattr(embedded, "cached_client", lambda config: SimpleNamespace(send=send))

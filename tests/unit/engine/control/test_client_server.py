@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine import machine_keys
-from brokers.embedded.engine.control import auth, client, gate, server
+from brokers.embedded.engine.control import auth, client, connection_limiter, server
 from brokers.embedded.engine.control.api import is_retryable
 from brokers.embedded.engine.control.client import ControlClient, Endpoint, watch
 from brokers.embedded.engine.control.protocol import ControlError, LineStream
@@ -408,7 +408,7 @@ def test_unauthenticated_connections_do_not_lock_out_cluster_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
-    monkeypatch.setattr(gate, "MAX_CLUSTER_HANDSHAKES", 4)
+    monkeypatch.setattr(connection_limiter, "MAX_CLUSTER_HANDSHAKES", 4)
 
     async def scenario() -> None:
         links = machine_keys.TlsContexts(tmp_path, {machine_keys.certificate(tmp_path)})

@@ -9,7 +9,7 @@ import pytest
 
 from brokers.embedded.engine.control import auth
 from brokers.embedded.engine.control.client import ControlClient
-from brokers.embedded.engine.control.gate import Admission
+from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import ControlError
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.control.stub_server import SECRET, RunningServer

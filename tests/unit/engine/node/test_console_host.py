@@ -11,7 +11,7 @@ import pytest
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
-from brokers.embedded.engine.control.protocol import FENCED, OUTCOME_UNKNOWN, ControlError
+from brokers.embedded.engine.control.protocol import CONSOLE_REPLACED, OUTCOME_UNKNOWN, ControlError
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.supervisor import console_host
@@ -62,7 +62,7 @@ def test_every_change_of_a_replaced_console_is_refused(run: Run, tmp_path: Path)
         for method in (name for name, command in api.COMMANDS.items() if command.effect != "read"):
             with pytest.raises(ControlError, match=r"replaced by the one on 10\.0\.0\.2") as error:
                 await broker.call(method, console_token=token)
-            assert error.value.code == FENCED
+            assert error.value.code == CONSOLE_REPLACED
         assert await broker.call(
             "list_users", **console_host.with_token(tmp_path, api.ListUsers()).to_params()
         )
@@ -86,7 +86,7 @@ def test_a_partitioned_node_checks_the_token_after_it_has_caught_up(
             is_healed = True
             with pytest.raises(ControlError) as error:
                 await purge
-        assert (error.value.code, broker.messages("orders")) == (FENCED, 1)
+        assert (error.value.code, broker.messages("orders")) == (CONSOLE_REPLACED, 1)
 
     run(scenario)
 

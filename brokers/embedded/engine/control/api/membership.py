@@ -109,7 +109,7 @@ class GetConsoleHost(Command[ConsoleHost]):
 
 @declare("set_console_host", "write", timeout_s=30)
 class SetConsoleHost(Command[None]):
-    """Record the console's machine. A command with another ``console_token`` then fails with ``fenced``."""
+    """Record the console's machine. Another ``console_token`` then fails with ``console-replaced``."""
 
     host: str
     token: str = ""

@@ -26,7 +26,7 @@ from brokers.embedded.engine import machine_keys, resolver
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import NodeConfig, local_address
 from brokers.embedded.engine.control import auth, port
-from brokers.embedded.engine.control.gate import Admission
+from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed
 from brokers.embedded.engine.core.peer_stream import Inbox, Outbox
 from brokers.embedded.engine.credentials import Keyring

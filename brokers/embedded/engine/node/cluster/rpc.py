@@ -74,9 +74,9 @@ class Calls:
         directory: Directory,
         peers: Peers,
         lease: TopologyLease,
-        fence: Callable[[str, Params, Method], Awaitable[object]],
+        run_with_token: Callable[[str, Params, Method], Awaitable[object]],
     ) -> None:
-        self._fence = fence
+        self._run_with_token = run_with_token
         self._metadata = metadata
         self._local = local
         self._directory = directory
@@ -103,7 +103,7 @@ class Calls:
         calling_user.set(user if isinstance(user, str) else "")
         try:
             if protocol.CONSOLE_TOKEN in params:
-                return await self._fence(method, params, handler)
+                return await self._run_with_token(method, params, handler)
             return await handler(params)
         except AmqpError as error:
             raise to_control_error(error, protocol.BAD_PARAMS) from error

@@ -18,7 +18,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, cast
 
-from brokers.embedded.engine.control.gate import Admission, ConnectionLimiter
+from brokers.embedded.engine.control.connection_limiter import Admission, ConnectionLimiter
 from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.constants import ConnectionSettings
 from brokers.embedded.engine.node.listeners import addresses as listener_addresses

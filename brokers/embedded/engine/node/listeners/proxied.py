@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from ssl import SSLContext
 from typing import Final, cast
 
-from brokers.embedded.engine.control.gate import (
+from brokers.embedded.engine.control.connection_limiter import (
     TLS_HANDSHAKE_TIMEOUT_S,
     Admission,
     ConnectionLimiter,

@@ -15,7 +15,7 @@ from brokers.embedded.engine.credentials import Keyring, attachment_key
 from brokers.embedded.engine.safe_log import unauthenticated_log
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.control.gate import Admission
+    from brokers.embedded.engine.control.connection_limiter import Admission
     from brokers.embedded.engine.node.local_node import Credentials, LocalNode
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from brokers.embedded.engine.control.gate import Admission, ConnectionLimiter
+from brokers.embedded.engine.control.connection_limiter import Admission, ConnectionLimiter
 
 
 def connect(limiter: ConnectionLimiter, closed: list[str], host: str, label: str = "") -> Admission | None:
