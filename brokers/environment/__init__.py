@@ -25,7 +25,7 @@ from brokers.environment.variable import VARIABLES as VARIABLES
 from brokers.environment.variable import ConfigError as ConfigError
 
 MAX_NODES: Final = 9
-"""More nodes slow down every commit without making a single machine more fault tolerant."""
+"""Maximum number of nodes. More would slow down every commit, and add no fault tolerance on one machine."""
 MAX_REJOIN_DELAY_S: Final = 86_400
 """Members forget a removal after this time."""
 DEFAULT_MAX_BODY_BYTES: Final = 20_000_000

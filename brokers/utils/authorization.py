@@ -164,7 +164,7 @@ def authorize(principal: Principal | None, cluster: str, requirements: Iterable[
 
 
 def covers(scope: Scope, resource: Resource) -> bool:
-    """Return whether ``scope``, which must be that of the resource's cluster, includes ``resource``."""
+    """Return whether ``scope`` includes ``resource``. Both must belong to the same cluster."""
     if resource.is_placeholder:
         return bool(scope.patterns)
     return scope.is_whole_cluster if resource.queue is None else scope.includes(*resource.queue)

@@ -166,7 +166,7 @@ class User(AbstractUser):
 
 
 class ProviderGrant(models.Model):
-    """The link of a user to the identity provider or the broker, and the state of its periodic revalidation."""
+    """The external login of a user (single sign-on or a broker account), which is revalidated periodically."""
 
     user = models.OneToOneField(User, models.CASCADE, primary_key=True, related_name="provider_grant")
     tokens = EncryptedJSONField(default=dict)

@@ -24,7 +24,7 @@ from mqconsole.audit.context import Actor, current_actor
 from mqconsole.audit.models import Event
 
 AUDITED_USER_FIELDS: Final = ("username", "first_name", "last_name", "email", "is_active", "is_superuser")
-"""User fields whose old and new values are recorded. For secret fields, only the fact of a change is."""
+"""User fields whose old and new values are audited. Changes of secret fields are audited without values."""
 SECRET_USER_FIELDS: Final = ("password", "session_salt")
 
 

@@ -256,7 +256,7 @@ class AmqpClient:
         return reply.message_count, reply.consumer_count
 
     def consume(self, queue: str, prefetch: int) -> str:
-        """Start a consumer and return its tag. ``prefetch`` adds to that of earlier consumers."""
+        """Start a consumer and return its tag. ``prefetch`` is in addition to the prefetch of earlier consumers."""
         self._consumed_queue = queue
         return self._consume(queue, prefetch, [{}])[0]
 

@@ -12,7 +12,7 @@ FORMATTERS: Final = ("table", "json", "csv", "pretty_table")
 
 
 class Message(NamedTuple):
-    """Text for users, and the ``document`` that replaces it with ``--formatter json``."""
+    """A command's output: ``text`` by default, or ``document`` with ``--formatter json``."""
 
     text: str | None
     document: object = None

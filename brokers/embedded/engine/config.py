@@ -115,11 +115,14 @@ class ClusterConfig:
     next_id: int = 0
     """Lower bound for new node IDs, so that the IDs of removed nodes are not reused."""
     host: str = LOOPBACK
-    """The DNS name or IP address by which other machines reach this one. Do not bind it or connect to it."""
+    """The DNS name or IP address by which other machines reach this one.
+
+    Local processes use ``cluster_bind_addresses`` to listen, and ``local_address`` to connect.
+    """
     lost: Mapping[str, int] = field(default_factory=dict, hash=False)
     """IDs, by name, of the nodes declared lost by ``mqconsole cluster recover``. This overrides the metadata."""
     pinned: tuple[str, ...] = ()
-    """Only in an attached home: the certificates that the nodes may present."""
+    """The certificates that the nodes may present. Set only on a machine without nodes (see ``is_attached``)."""
 
     @property
     def is_attached(self) -> bool:
@@ -130,7 +133,7 @@ class ClusterConfig:
         return bool(self.pinned)
 
     def require_local_nodes(self) -> None:
-        """Raise ``ConfigError`` in an attached home."""
+        """Raise ``ConfigError`` if this machine runs only a console and has no nodes (see ``is_attached``)."""
         if self.is_attached:
             raise ConfigError(
                 f"{self.home} belongs to a console without nodes; run this command on a node's machine, or "
@@ -139,7 +142,7 @@ class ClusterConfig:
 
     @property
     def nearest_nodes(self) -> tuple[NodeConfig, ...]:
-        """The nodes that this machine's console connects to: the local ones, or all from an attached home."""
+        """The nodes that this machine's console connects to: the local nodes, or all if the machine has none."""
         return self.nodes if self.is_attached else self.local_nodes
 
     @property
@@ -362,7 +365,8 @@ class ClusterConfig:
     ) -> ClusterConfig:
         """Update the remote nodes from the cluster metadata, and drop ``removed_ids``.
 
-        If two machines have the same host, that of ``verified_ids`` keeps it. May raise ``ConfigError``.
+        If two machines have the same host, the machine with a node in ``verified_ids`` keeps it. May raise
+        ``ConfigError``.
         """
         with _members_lock(home):
             config = cls.load(home)

@@ -17,7 +17,7 @@ from typing import Final
 LOOPBACK: Final = "127.0.0.1"
 MAX_PORT: Final = 65_535
 UNKNOWN_SUFFIX: Final = ".invalid"
-"""Ends the placeholder for a host that is not known. Such names never resolve (RFC 6761)."""
+"""The suffix of the placeholder name for an unknown host. Such names never resolve (RFC 6761)."""
 
 _MAX_NAME_LENGTH: Final = 253
 # Container names may contain underscores. The last label is not a number, because the resolver

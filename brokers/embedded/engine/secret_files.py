@@ -15,7 +15,7 @@ from brokers.environment import VARIABLES, ConfigError
 SECRET_VARIABLES: Final = tuple(
     name for name, variable in VARIABLES.items() if variable.is_secret and "_TLS_" not in name
 )
-"""All secrets except the passwords of TLS keys, which the broker's own processes need."""
+"""The names of the secret variables. TLS key passwords are excluded, because broker processes need them."""
 MAX_SECRET_BYTES: Final = 16 << 10
 
 

@@ -178,7 +178,7 @@ class _Machine:
             )
         # Review before the node starts, because it may have a majority without the cluster: alone, or together
         # with the other nodes that a forced recovery gave up.
-        match await self._review(config, discovery, _as_stopped_member(config)):
+        match await self._review(config, discovery, _member_from_config(config)):
             case Conflict(is_outsider=True) as conflict:
                 raise _wrong_cluster(config, conflict)
             case Removed() as removal:
@@ -224,7 +224,7 @@ class _Machine:
         while True:
             me = await discovery.ask_own_node()
             if not isinstance(me, Member):
-                me = _as_stopped_member(config)
+                me = _member_from_config(config)
             self._has_served |= me.is_serving
             skipped += 1
             if not me.is_serving or previous is not None or skipped >= REVIEWS_PER_POLL:
@@ -265,7 +265,7 @@ class _Machine:
         )
 
 
-def _as_stopped_member(config: ClusterConfig) -> Member:
+def _member_from_config(config: ClusterConfig) -> Member:
     nodes = tuple(KnownNode(node.id, node.name, node.host, node.certificate) for node in config.nodes)
     return Member(config.host, config.cluster_id, False, nodes)
 

@@ -85,7 +85,7 @@ class SavedQueue:
         return first, next(later, MAX_POSITION)
 
     def count_in_range(self, first: int, end: int) -> int:
-        """Return the number of messages in [first, end), give or take a stream's internal records."""
+        """Return the number of messages in [first, end). A stream's internal records can make it inexact."""
         if not self.moments or (first, end) == (0, MAX_POSITION):
             return self.messages
         oldest = self.moments[0][1]

@@ -691,7 +691,10 @@ def _count_leftovers(cluster: Cluster, params: SelectionParameters, result: Mapp
 def _inspect(
     cluster: Cluster, params: RedriveParameters, origin_queues: Iterable[str]
 ) -> tuple[Sample, set[str]]:
-    """Summarize the selected messages by original queue or routing key. Also return their original queues."""
+    """Return a summary of the selected dead letters, and the names of the queues that they came from.
+
+    The summary is grouped by original queue, or by routing key for a redrive to an exchange.
+    """
     summary, origins, publisher = MessageSummary(), set(origin_queues), cluster.client_publisher()
     group_by, edit = "queue" if params.exchange is None else "routing_key", params.edit
     for message in _first_messages(cluster.dead_letters(), params):

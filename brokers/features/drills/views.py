@@ -102,7 +102,7 @@ class DrillView(OperationView):
         return self._objective(form).as_json()
 
     def _objective(self, form: QueryDict) -> Objective:
-        """Return the submitted objective, or else that of the previous drill, since it rarely changes."""
+        """Return the submitted objective, or else the previous drill's, since it rarely changes."""
         if "lost" in form:
             objective_form = ObjectiveForm(form)
             if not objective_form.is_valid():

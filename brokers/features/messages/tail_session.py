@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 READ_INTERVAL_S: Final = 0.5
 RETRY_INTERVAL_S: Final = 2.0
 IDLE_RATIO: Final = 4
-"""A session pauses for this multiple of its last rendering time, but never long enough to lose its lease."""
+"""Wait this multiple of the last read's duration before the next read, but at most half the tail's lease."""
 MAX_SESSIONS: Final = 16
 """The number of tails that one web process reads at a time, in all clusters."""
 MAX_SESSIONS_PER_USER: Final = 4

@@ -214,7 +214,7 @@ class QueueShovel:
         self.name = link.name + suffix
 
     def open(self, delivery_limit: int | None, max_messages: int | None) -> None:
-        """Start the shovel. ``delivery_limit`` is that of the source; the destination must exist."""
+        """Start the shovel. ``delivery_limit`` is the source queue's limit. The destination must exist."""
         link, topology = self._link, self._link.target.topology()
         topology.declare_exchange(Exchange(link.target_vhost, self.name, "fanout", auto_delete=True))
         topology.bind(Binding(link.target_vhost, self.name, "queue", self.queue))

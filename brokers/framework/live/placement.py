@@ -21,7 +21,7 @@ Tone = Literal["", "leads", "warn", "bad"]
 class NodeLoad:
     """The numbers of queue leaders and replicas on one node.
 
-    ``movable`` counts the leaderships that can be transferred.
+    ``movable`` is the number of its leaders that can be transferred to another node.
     """
 
     node: str

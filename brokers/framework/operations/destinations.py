@@ -35,7 +35,7 @@ from brokers.utils.translatable import gettext as _
 ROUTING_TIMEOUT_S: Final = 2.0
 """Time for tracing routing keys. If that is not enough, every queue behind the exchange counts as a destination."""
 MAX_SINGLE_LOOKUPS: Final = 20
-"""With more destinations, one list of all queues is cheaper than a request for each."""
+"""Above this number of destinations, listing all queues once is cheaper than one request per queue."""
 RECHECK_INTERVAL_S: Final = 1.0
 RECHECK_BACKOFF_FACTOR: Final = 4
 KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})

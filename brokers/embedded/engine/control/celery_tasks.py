@@ -18,7 +18,7 @@ from brokers.embedded.engine.safe_log import escape_field
 MAX_NAME_CHARS: Final = 200
 MAX_ARGUMENT_CHARS: Final = 2000
 MAX_MEMBERS: Final = 32
-"""The number of body members that are read. Protocol 1 defines 15."""
+"""Maximum number of top-level JSON fields that are read from a body. Protocol 1 defines 15."""
 
 _MEMBER_NAME: Final = re.compile(r'\s*[{,]\s*"(\w{1,40})"\s*:\s*')
 _DECODER: Final = json.JSONDecoder()
@@ -91,9 +91,9 @@ def _task(protocol: int, fields: Mapping[str, object], args: str | None, kwargs:
 
 
 def _protocol_1_members(body: str) -> dict[str, object]:
-    """Return the members of a protocol 1 body, or nothing for another body.
+    """Return the top-level JSON fields of a protocol 1 body, or an empty dict for any other body.
 
-    They are parsed one by one, because lists and causes see only the beginning of a large body.
+    The fields are parsed one by one, because message lists and dead-letter grouping pass a truncated body.
     """
     members: dict[str, object] = {}
     offset = 0

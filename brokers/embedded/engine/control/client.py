@@ -39,7 +39,7 @@ from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 CONNECT_TIMEOUT_S: Final = 2.0
 """Time limit for connecting and authenticating. A paused node accepts connections but never responds."""
 WATCH_TIMEOUT_S: Final = 5.0
-"""A watched node counts as lost after this much silence. Servers send a keepalive every 2 seconds."""
+"""A watched node counts as lost if it sends nothing for this long. Servers send a keepalive every 2 seconds."""
 
 
 class Endpoint(NamedTuple):

@@ -90,7 +90,7 @@ def cause_from_headers(headers: Mapping[str, object], key: str, body: bytes) -> 
 
 
 def _beginning_of(body: bytes) -> bytes:
-    """Return enough of the decompressed body for the name and ID with which a Celery task starts."""
+    """Return the start of the decompressed body, which is enough to read a Celery task's name and ID."""
     try:
         return (
             ContentEncoding()

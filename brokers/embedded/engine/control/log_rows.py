@@ -78,7 +78,7 @@ class NodeLog:
 
     entries: tuple[LogEntry, ...] = ()
     older: str = ""
-    """The ``before`` of the next page, or empty at the beginning of the log."""
+    """The ``LogQuery.before`` value that requests the next page, or empty at the beginning of the log."""
     last_exit: NodeExit | None = None
     started_at: float | None = None
     """When the supervisor started the current process, or None if it has recorded that process's exit."""

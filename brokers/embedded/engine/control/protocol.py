@@ -50,9 +50,9 @@ JOIN: Final = "join"
 DISCOVER: Final = "discover"
 ATTACH: Final = "attach"
 ATTACH_INTERVAL_S: Final = 2.0
-"""A running console repeats ``ATTACH`` at this interval, to follow the members and their credentials."""
+"""The interval at which a console without local nodes calls ``ATTACH`` to refresh members and credentials."""
 JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
-"""The invitation that a client names to authenticate with the join secret."""
+"""The invitation ID that a client sends to authenticate with the join secret."""
 CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
 """The parameter with a console's fencing token. See ``management.console_host``."""
 JOIN_SECRET_METHODS: Final = (JOIN, DISCOVER, ATTACH)

@@ -51,7 +51,7 @@ ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
 ConnectionState = Literal["running", "blocked", "flow", "closing"]
 """``blocked``: publishing is paused by a resource alarm. ``flow``: it is briefly throttled by flow control."""
 QueueAction = Literal["declared", "deleted", "purged", "consumes", "left"]
-"""``left`` means that the client stopped consuming."""
+"""The actions of a client on a queue. ``left`` means that the client stopped consuming."""
 ChangeAction = Literal["declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"]
 ChangedResource = Literal[
     "queue",

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 LEADER_WAIT_S: Final = 15.0
-"""Replicas without a leader stop counting when their number has not changed for this long."""
+"""Stop waiting for replicas without a leader once their number has not changed for this long."""
 
 
 class CatchUp:
     """Tracks a node's replicas that do not vote, from its start until all of them do.
 
-    The result is final: a replica that is added later must not take a serving node out of a load balancer. Neither
-    must a queue without a majority, whose replica cannot catch up.
+    The result is final: a replica that is added later must not take a serving node out of a load balancer. The same
+    applies to a queue without a majority, whose replica cannot catch up.
     """
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class CatchUp:
         self._changed_at = 0.0
 
     def observe(self, now: float, *, filling: int, leaderless: int) -> None:
-        """Record the number of non-voting replicas that a leader is ``filling``, and that are ``leaderless``."""
+        """Record the numbers of non-voting replicas that are catching up (``filling``) and that have no leader."""
         if filling or leaderless != self._leaderless:
             self._leaderless, self._changed_at = leaderless, now
         self.is_done |= not filling and (not leaderless or now - self._changed_at >= LEADER_WAIT_S)

@@ -47,12 +47,12 @@ class KnownNode:
     certificate: str
     has_started: bool = False
     linked_boot: int = 0
-    """The boot ID of the process that the member currently hears as this node, or 0."""
+    """The boot ID of this node's process, as the reporting member currently sees it, or 0 if it has no link."""
 
 
 @dataclass(frozen=True, slots=True)
 class Empty:
-    """The answer of a machine without data."""
+    """The discovery response of a machine that has no cluster data."""
 
     machine: Applicant
     settings: str
@@ -61,7 +61,7 @@ class Empty:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """The answer of a machine with data."""
+    """The discovery response of a machine that has cluster data."""
 
     host: str
     cluster_id: str
@@ -93,28 +93,31 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """Store ``plan`` durably, or delete the stored one, before answering with it."""
+    """The action of storing ``plan`` durably before reporting it to peers. None deletes the stored plan."""
 
     plan: Plan | None
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Become the first member of the planned cluster."""
+    """The action of creating the planned cluster, with this machine as its first member."""
 
     plan: Plan
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Request admission at one of the ``addresses``. The request is idempotent."""
+    """The action of requesting admission at one of the ``addresses``. The request is idempotent."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RenewKey:
-    """Become a new machine, because a node has already run with this key and its votes are not on this volume."""
+    """The action of generating a new machine key, and so a new identity.
+
+    A node has already run with the current key, and its votes are not on this volume.
+    """
 
 
 Action = Wait | Promise | Found | Join | RenewKey
@@ -146,7 +149,7 @@ def decide(
     empty = {answer.machine.host: answer for answer in answers.values() if isinstance(answer, Empty)}
     if members:
         return _decide_to_join(me.machine, size, members, empty, rejoin_delay_s)
-    if is_discovery_name and _is_added_pod(me.machine.host, size):
+    if is_discovery_name and _is_scale_up_pod(me.machine.host, size):
         return Wait(
             f"waiting for a member: the number of {me.machine.host} shows that it was added to a cluster of "
             f"{size}. To found a new cluster with it, list all hosts in MQ_PEERS"
@@ -161,7 +164,7 @@ def decide(
     candidates = [
         answer.machine
         for host, answer in empty.items()
-        if not (is_discovery_name and _is_added_pod(host, size))
+        if not (is_discovery_name and _is_scale_up_pod(host, size))
     ]
     founders = tuple(sorted(candidates)[:size])
     if len(founders) < size:
@@ -180,10 +183,11 @@ def decide(
     return Wait(f"waiting for {founders[0].host} to found the cluster")
 
 
-def _is_added_pod(host: str, size: int) -> bool:
+def _is_scale_up_pod(host: str, size: int) -> bool:
     """Return whether ``host`` is a Kubernetes pod that only a scale-up creates, and that must not be a founder.
 
-    Numbers start at 0 or 1. That leaves ``size + 1`` candidates, so any two plans share one, whatever DNS omits.
+    Pod ordinals start at 0 or 1, so ``size + 1`` pods can be founders. Any two plans therefore share a founder,
+    even if DNS omits some pods.
     """
     pod = _STATEFUL_SET_POD.fullmatch(host)
     return pod is not None and int(pod["ordinal"]) > size
@@ -215,7 +219,7 @@ def _founding_obstacle(me: Empty, size: int, answers: Answers, empty: Mapping[st
 
 
 def _await_outcome(plan: Plan, empty: Mapping[str, Empty]) -> Action:
-    """Keep the promise for another machine's plan until the plan can no longer commit."""
+    """Return the next action of a founder that has stored ``plan``: wait, or delete a plan that cannot commit."""
     coordinator = plan.founders[0]
     answer = empty.get(coordinator.host)
     if answer is not None and answer.machine.certificate == coordinator.certificate:
@@ -297,7 +301,7 @@ class Removed:
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """``witness`` hears another process, with the boot ID ``boot``, as this machine's node."""
+    """The member on the host ``witness`` reports that another process (``boot``) runs as this machine's node."""
 
     witness: str
     boot: int
@@ -314,7 +318,7 @@ class Conflict:
 def review_membership(
     me: Member, local_ids: Collection[int], size: int, answers: Answers
 ) -> Removed | Duplicate | Conflict | None:
-    """Return the reason why a machine with data should not run as it does, if there is one."""
+    """Compare this member's view with the peers' answers, and return the problem that they reveal, if any."""
     others = [answer for answer in answers.values() if isinstance(answer, Member)]
     own_boots = {node.id: node.linked_boot for node in me.nodes if node.id in local_ids and node.linked_boot}
     for member in others:

@@ -81,7 +81,7 @@ class LogStatus(NamedTuple):
     voters: tuple[int, ...]
     last: int
     term: int
-    """The current term if a leader is known and the log ends with one of its entries, otherwise 0."""
+    """The current term if a leader is known and the last log entry has this term, otherwise 0."""
 
 
 @dataclass(slots=True)
@@ -129,7 +129,7 @@ class TopologyLease:
 
         self._checkpoint: tuple[float, LogStatus] | None = None
         self._decided_at = -inf
-        """The latest time at which the log held only entries that have been applied since."""
+        """The latest time at which the metadata log had no entry that is still unapplied now."""
 
         self._expires_at = -inf
         self._grants: dict[int, float] = {}
@@ -169,10 +169,10 @@ class TopologyLease:
         return now < self._expires_at or now < self._current_until
 
     def activate(self) -> None:
-        """Start to hold and grant leases.
+        """Start to hold and grant leases. Call this once a metadata command of this process has been applied.
 
-        Call this after applying a command from this process. Until then, the applied index can be lower than one
-        that a previous process reported for a barrier.
+        Before that, the applied index may still be lower than an index that the node's previous process reported to
+        its peers.
         """
         self._is_active = True
         self._renew_at = 0.0
@@ -348,7 +348,7 @@ class TopologyLease:
     # -- Barriers -------------------------------------------------------------------------------------
 
     def note_addition(self) -> None:
-        """Record that the entry being applied can give a message a new destination."""
+        """Record that the entry being applied may add a routing destination, such as a queue or a binding."""
         self._last_addition = self._applied
 
     def await_barrier(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:

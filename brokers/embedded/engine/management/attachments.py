@@ -66,9 +66,10 @@ class AttachmentsApi(ManagementApi):
         self._calls_by_console = calls
 
     async def wait_until_refreshed(self) -> None:
-        """Wait until the consoles that follow this node have stored its current credentials, or are gone.
+        """Wait until every attached console has stored this node's current credentials or has stopped calling.
 
-        A console's second call from now on shows that it has stored the response to the first.
+        A console has stored the response to one ``attach`` call when it makes the next, so this waits for two
+        calls.
         """
         loop = asyncio.get_running_loop()
         started = loop.time()

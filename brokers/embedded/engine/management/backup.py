@@ -301,9 +301,10 @@ def _count_below(ascending: list[tuple[int, int]], at: int) -> int:
 
 
 def _parse_origin(value: str) -> int:
-    """Parse ``origin``, the random ID of a restore: 64 bits in hexadecimal, with the highest bit set.
+    """Parse ``origin``, the random sender ID of a restore: a 64-bit hexadecimal number with the highest bit set.
 
-    Queues deduplicate publishes by this ID. The boot IDs that nodes publish with never have that bit.
+    Queues use sender IDs to detect resent batches. Nodes use their boot IDs, which never have that bit set, so the
+    two cannot collide.
     """
     try:
         origin = int(value, 16)

@@ -1,4 +1,4 @@
-"""The base classes of the handlers and the statistics, which build on both layers of a node."""
+"""The base classes of the control API handlers and of the statistics collectors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ waiting_since: ContextVar[float] = ContextVar("waiting_since")
 
 
 class Component:
-    """Holds the parts of the node's layers."""
+    """Base class that stores the commonly used parts of ``ClusterLayer`` and ``MessagingLayer`` as attributes."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         self._local = cluster.local
@@ -55,7 +55,7 @@ class LeaderQueue(NamedTuple):
 
 
 class ManagementApi(Component, Api):
-    """Runs handlers where and when their commands require.
+    """Base class of handlers that waits for current metadata, or forwards to a queue's leader, as declared.
 
     The handler of a command that runs on the ``queue leader`` also receives the ``LeaderQueue``.
     """

@@ -30,7 +30,7 @@ from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 
 _TAG_PREFIX: Final = "host:"
 _NODE_TAG_PREFIX: Final = "node:"
-"""Tags the IDs of that machine's nodes, by which it is recognized after its host has changed."""
+"""The prefix of the tags with the node IDs of the console's machine. They identify it if its host changes."""
 _TOKEN_TAG_PREFIX: Final = "token:"  # noqa: S105  A prefix, not a secret.
 
 

@@ -17,7 +17,7 @@ from brokers.embedded.engine.node.pacing import Pacer
 
 MAX_LISTED_GROUPS: Final = 10
 MAX_COUNTED_GROUPS: Final = 20_000
-"""Counting stops at the message that starts one more group than this, give or take one step."""
+"""Counting stops after the step in which the number of groups exceeds this limit."""
 MAX_NAME_CHARACTERS: Final = 200
 TIME_LIMIT_S: Final = 1.0
 

@@ -73,7 +73,7 @@ class NodeLogsApi(ManagementApi):
         asyncio.get_running_loop().call_later(RETURN_CHECK_INTERVAL_S, self._drop_if_returned, node, copy)
 
     def _drop_if_returned(self, node: int, copy: NodeLog) -> None:
-        """Drop the copy once its node is back, so that it is not taken for the reason of a later outage."""
+        """Drop the copy of a node's log once that node is back, so that it is not shown for a later outage."""
         if self._copies.get(node) is not copy:
             return
         if node in self._peers.links or node not in self._state.nodes:

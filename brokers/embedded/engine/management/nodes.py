@@ -125,7 +125,7 @@ class NodesApi(ManagementApi):
             await asyncio.sleep(0.05)
 
     async def _move_delayed_exchanges(self, leaving: NodeInfo) -> None:
-        """Move the replicas of delayed exchanges off ``leaving``. Callers cannot, because no listing has them."""
+        """Move the replicas of delayed exchanges off ``leaving``. Clients cannot, because listings omit them."""
         groups = [info.group for info in self._state.queues() if info.type == DELAY_QUEUE]
         for group in groups:
             state = self._state
@@ -142,7 +142,7 @@ class NodesApi(ManagementApi):
             await asyncio.sleep(MOVE_POLL_INTERVAL_S)
 
     async def _is_voter_in_any(self, node: int, groups: Iterable[int]) -> bool:
-        """Return whether ``node`` votes in one of the ``groups`` that have a majority, and so can replace it."""
+        """Return whether ``node`` is still a voter in any of ``groups``. Groups without a majority are ignored."""
         answers, _ = await self._calls.call_all(api.ListSurvivors(topology=False))
         by_group = survivors_by_group(answers.values())
         return any(

@@ -131,7 +131,7 @@ class _QueueStats:
         """The time at which the row was last built."""
         self.message_counts = replica.message_counts
         self.counted: QueueCounts = {}
-        """The counts that have already been added to the node's counters."""
+        """The queue's counters as they were last added to the node's totals."""
         self.rates = Rates(_counts(replica, leader))
         self.log_growth = LogGrowth()
         self.utilisation: float | None = None

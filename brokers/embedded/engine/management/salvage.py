@@ -30,7 +30,10 @@ from brokers.embedded.engine.node.queues.repairs import MAX_REPORTED_RECORDS, Re
 CALL_TIMEOUT_S = 3600.0
 """Time for a node to read or copy a whole queue. A node that hangs loses its link much earlier."""
 INDEX_GAP = 1 << 24
-"""The distance of the new log's first index from the old log's end, which the old replicas cannot close."""
+"""The number of indexes between the old log's end and the new log's start.
+
+It is so large that no old replica can reach the new indexes by appending entries.
+"""
 WRITE_BATCH_BYTES = 1 << 20
 DISK_RESERVE_SEGMENTS = 4
 

@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.storage.segment import Segment
 
 START_DELAY_S = 600.0
-"""A periodic scan does not start earlier after the node's start, when replicas are still catching up."""
+"""Minimum time from the node's start to a periodic scan, so that the replicas can catch up first."""
 POLL_INTERVAL_S = 0.5
 MAX_BYTES_PER_S = 8 << 20
 MAX_CPU_FRACTION = 0.01
 SUSPECT_CPU_FRACTION = 0.25
-"""The limit for a segment in which a read has found damage. More of it may be about to fail a queue."""
+"""The CPU limit for scanning a segment with known damage. It is higher, because more damage is likely."""
 
 _log = logging.getLogger(__name__)
 

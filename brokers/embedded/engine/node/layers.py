@@ -1,4 +1,4 @@
-"""The two layers of a node that most other components are built on. Each stores only the parts that it uses."""
+"""The two groups of components that most other components of a node receive in their constructors."""
 
 from __future__ import annotations
 

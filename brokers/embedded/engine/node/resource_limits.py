@@ -13,9 +13,12 @@ from brokers.environment import env
 MEMORY_HIGH_WATERMARK: Final = 0.4
 """Fraction of the machine's memory that its nodes may use together (RabbitMQ's vm_memory_high_watermark)."""
 UNRESERVED_HIGH_WATERMARK: Final = 0.7
-"""Fraction of the memory beyond ``MQ_RESERVED_MEMORY``. A node exceeds its limit before publishers have stopped."""
+"""Fraction of the memory, excluding ``MQ_RESERVED_MEMORY``, that the nodes may use together.
+
+It leaves a margin, because a node exceeds its limit before its publishers have stopped.
+"""
 MIN_HIGH_WATERMARK: Final = 0.25
-"""Keeps the limit above an idle node's memory, where publishers would be blocked permanently."""
+"""Lower bound of the watermark. A limit below an idle node's memory would block publishers permanently."""
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
 

@@ -35,7 +35,7 @@ class Phase(Enum):
     THROTTLE = auto()
     """Blocks and unblocks publishers."""
     RAFT = auto()
-    """Detects silent peers and stalls, so that a leader in doubt is known before its queue runs."""
+    """Detects silent peers and event loop stalls, so that a leader knows it may be deposed before it runs."""
     QUEUES = auto()
     REQUESTS = auto()
     """Resends and times out requests, so that a client gets an error before it is disconnected."""

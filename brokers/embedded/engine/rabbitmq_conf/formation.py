@@ -1,4 +1,4 @@
-"""Translates RabbitMQ's ``cluster_formation`` keys to ``MQ_PEERS`` and its companions."""
+"""Translates RabbitMQ's ``cluster_formation`` keys to ``MQ_PEERS`` and the related variables."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
 
 
 def _size(entries: Sequence[Entry], context: Context) -> str | None:
-    """Use the hint only with one DNS name, because a list has its own size."""
+    """Return the cluster size hint if the peers come from one DNS name. A list of peers determines the size."""
     peers = context.env.MQ_PEERS
     has_one_name = len(peers) == 1 if peers else _backend(context) == "dns"
     return convert(entries[0], syntax.integer) if has_one_name else None
 
 
 def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
-    """Use the Erlang cookie, which also is a file that all machines share and that admits a machine."""
+    """Return the path of the Erlang cookie file, as the default join secret. Both are shared by all machines."""
     home = context.env.values.get("HOME")
     if context.env.MQ_JOIN_SECRET_FILE or not home:
         return None

@@ -17,7 +17,7 @@ from brokers.environment import Environment
 
 ORIGIN: Final = "image default"
 _DATA_DIR_VARIABLES: Final = frozenset({"RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"})
-"""The image derives its data directory from these, so they are not reported as ignored."""
+"""Variables from which the image derives its data directory. They get no warning about being ignored."""
 
 
 def add_default_entries(entries: Mapping[str, Entry], env: Environment) -> dict[str, Entry]:

@@ -40,7 +40,7 @@ Resolver = Callable[[Sequence[Entry], Context], str | None]
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A setting without which some keys have no effect, in RabbitMQ too."""
+    """A setting that must be present for some keys to take effect, both here and in RabbitMQ."""
 
     description: str
     is_met: Callable[[Context], bool]
@@ -83,7 +83,7 @@ def convert(entry: Entry, converter: Converter) -> str:
 
 
 def first(converter: Converter = syntax.text) -> Resolver:
-    """Use the entry with the highest precedence. The others are only validated."""
+    """Return a resolver that uses the entry with the highest precedence, and only validates the others."""
 
     def resolve(entries: Sequence[Entry], context: Context) -> str:
         value, *_ = (convert(entry, converter) for entry in entries)
@@ -93,7 +93,7 @@ def first(converter: Converter = syntax.text) -> Resolver:
 
 
 def limited(low: int, high: int, unit: str, *, is_zero_unlimited: bool = False) -> Resolver:
-    """Use a whole number. Lower one that is above ``high``, with a warning."""
+    """Return a resolver for an integer of at least ``low``. A value above ``high`` is capped, with a warning."""
 
     def resolve(entries: Sequence[Entry], context: Context) -> str:
         entry = entries[0]

@@ -35,7 +35,7 @@ _LIST_KEYS: Final = (
     *("auth_backends", "ssl_options.versions", "ssl_options.ciphers", "vm_memory_high_watermark"),
     "disk_free_limit",
 )
-"""The groups of keys that are one setting in Erlang's format, which therefore replaces the whole group."""
+"""The key groups that are one list in Erlang's format. Setting that list replaces all keys of the group."""
 
 
 @dataclass(slots=True)

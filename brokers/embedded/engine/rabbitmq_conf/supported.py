@@ -207,7 +207,7 @@ def _connection_limit(entries: Sequence[Entry], context: Context) -> str | None:
 
 
 def _management_port(entries: Sequence[Entry], context: Context) -> str | None:
-    """Return the plain port, or 0 if there is only a TLS listener, next to which RabbitMQ opens no other."""
+    """Return the plain HTTP port, or 0 (disabled) if only a TLS listener is configured, as in RabbitMQ."""
     is_legacy_tls = _is_legacy_listener_tls(context)
     ports = context.find("management.tcp.port", *(() if is_legacy_tls else ("management.listener.port",)))
     if ports:

@@ -104,7 +104,7 @@ def text(value: str) -> str:
 
 
 def pattern(value: str) -> str:
-    """Convert a permission. An empty variable would count as unset, which grants everything."""
+    """Convert a permission pattern. An empty one becomes ``^$``: an unset variable would grant everything."""
     return value or "^$"
 
 

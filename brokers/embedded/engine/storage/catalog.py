@@ -47,7 +47,10 @@ class LogSettings:
     segment_bytes: int = 64 * MIB
     """The writer starts a new segment when the current one reaches this size."""
     cache_bytes: int = 64 * MIB
-    """Full size of the cache for followers and consumers near the tail. Unsynced entries may exceed it."""
+    """Size of the cache for followers and consumers near the tail, before scaling to the memory limit.
+
+    Unsynced entries may exceed it.
+    """
     batch_bytes: int = 16 * MIB
     """Maximum size of one group commit, which bounds the duration of one fsync."""
     preallocate: bool = True

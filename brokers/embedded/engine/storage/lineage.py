@@ -25,10 +25,10 @@ from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
 
 FILE_NAME: Final = "lineage"
 MAX_RECORDS: Final = 2048
-"""A process that connects to a peer takes two records. A process that stays alone takes none."""
+"""Capacity of the ring. Each process that connects to a peer uses two records, and other processes use none."""
 
 _UNLISTED: Final = 0
-"""Stands for the processes that wrote the log before this file was lost. No process has this boot ID."""
+"""The placeholder boot ID for the processes that wrote the log before this file was lost."""
 _RUNNING: Final[Position] = (2**64 - 1, 0)
 _SUPERSEDED: Final[Position] = (2**64 - 1, 1)
 

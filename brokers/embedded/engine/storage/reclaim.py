@@ -41,7 +41,9 @@ class Reclaimer:
         self._catalog = catalog
         self._writer = writer
         self._min_rewrite_bytes = min_rewrite_bytes
-        """Rewriting up to this many bytes is always worth removing a file, because compacted segments are small.
+        """A segment may always be deleted if at most this many bytes must be rewritten.
+
+        ``MAX_REWRITE_RATIO`` alone would retain compacted segments, because they are small.
         """
         self._is_running = False
 

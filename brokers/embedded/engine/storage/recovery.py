@@ -217,7 +217,7 @@ def _scan_file(
 def _pack_missing_copies(
     data: Buffer, salt: int, result: ScanResult, existing: dict[int, copies.RecordCopy]
 ) -> Iterator[bytes]:
-    """Yield the items that the copy file lacks, because a crash prevented their write."""
+    """Yield the items that a crash has prevented from being written to the copy file."""
     for offset, header, is_intact in result.records:
         if is_intact and offset not in existing:
             start = offset + fmt.HEADER_BYTES

@@ -425,7 +425,7 @@ class Archiver:
     def _start_snapshot(
         self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int, checksum: int | None = None
     ) -> None:
-        """Start a snapshot at ``min_index`` or later. ``checksum`` is that of the archived log at that index."""
+        """Start a snapshot at ``min_index`` or later. ``checksum`` identifies the archived log there."""
         if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
             return
         segment, boots = manifest.segment.number, self._reader.boots

@@ -264,7 +264,10 @@ def _recovery_timestamp(archived: ArchiveReader, at: datetime, latest: datetime)
 
 
 def _slider_context(earliest: datetime, latest: datetime, at: datetime) -> dict[str, Any]:
-    """Return the local times and the offsets in seconds for the slider and the time field."""
+    """Return the template context for choosing a restore time between ``earliest`` and ``latest``.
+
+    The time field uses the local times. The slider uses ``span`` and ``offset``, in seconds from ``earliest``.
+    """
     return {
         "earliest": earliest,
         "latest": latest,

@@ -35,7 +35,7 @@ They are shown in full, because opening one would requeue it again. There is no 
 can change the order.
 """
 MAX_GET_MESSAGE_COUNT: Final = 100
-"""The number of messages shown if browsing requeues them and the user asks for more."""
+"""The number of messages shown after the user asks for more, on a queue where browsing requeues them."""
 
 
 class MessagesView(QueueView):

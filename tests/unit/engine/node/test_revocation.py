@@ -324,7 +324,7 @@ def test_an_unfinished_review_lets_no_revoked_delivery_pass(
             m.BasicConsume("q", no_ack=True),
         )
         await publisher.call(m.ConfirmSelect())
-        monkeypatch.setattr(Revocation, "_advance", lambda *args: None)
+        monkeypatch.setattr(Revocation, "_continue_review", lambda *args: None)
         await permit(broker, read="^amq" if revoked == "queue" else "^q$")
         publisher.send(publish(1, exchange="amq.fanout"))
         await publisher.expect(m.BasicAck)

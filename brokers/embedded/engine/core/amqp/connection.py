@@ -166,7 +166,7 @@ class Connection:
         """The reason for a deferred close (see ``close_soon``), or None."""
         self._input_started_at = 0.0
         self._is_expensive = False
-        """True if the client's last interrupted input took all the time that one event loop iteration allows."""
+        """True if the client's input used a whole time slice when it was last deferred."""
         self._drained_bytes = 0
         """Bytes that the client was known to have received at ``_drained_at``."""
         self.now = self._last_received_at = self._last_sent_at = self._drained_at = now
@@ -415,9 +415,10 @@ class Connection:
 
     @property
     def _yields_to_consumers(self) -> bool:
-        """True if the input seems to have publishes but no ack.
+        """Return whether the buffered input seems to contain publishes but no ack.
 
-        A consumer gets at most one prefetch window per iteration, so it falls behind unless publishers yield.
+        Such input waits for other connections. A consumer gets at most one prefetch window per event loop
+        iteration, so it would otherwise fall behind the publishers.
         """
         return PUBLISH in self._read_buffer and _ACK not in self._read_buffer
 

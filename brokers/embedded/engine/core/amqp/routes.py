@@ -15,7 +15,7 @@ PUBLISH_IDS = (60, 40)
 
 ROUTE_CACHE_CAPACITY = 65_536
 ROUTE_POOL_BYTES = 64 << 20
-"""Full size of the route caches of all connections together."""
+"""Size of the route caches of all connections together, before scaling to the memory limit."""
 ROUTE_OVERHEAD_BYTES = 700
 """The memory of a cached route with the longest names, and of its target."""
 

@@ -43,7 +43,7 @@ def source_key(host: str) -> str:
 class _Failures:
     count: int = 0
     free_at: float = 0.0
-    """When the next attempt may be answered."""
+    """The earliest time at which the next login attempt may be answered."""
 
     def has_expired(self, now: float) -> bool:
         return now - self.free_at > FORGET_AFTER_S

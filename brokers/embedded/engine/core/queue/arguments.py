@@ -167,7 +167,7 @@ def _delivery_rate(value: object) -> str | None:
     return f"it must be {RATE_EXPECTATION}" if parse_rate(value) is None else None
 
 
-def _from_one_to(limit: int) -> Validator:
+def _positive_integer_up_to(limit: int) -> Validator:
     def check(value: object) -> str | None:
         is_valid = _integer(value) is None and value in range(1, limit + 1)
         return None if is_valid else f"it must be an integer from 1 to {limit}"
@@ -182,11 +182,11 @@ def _breaker_backoff(value: object) -> str | None:
 GATE_ARGUMENTS: Mapping[str, Validator] = {
     "x-delivery-paused": _boolean,
     "x-delivery-rate": _delivery_rate,
-    "x-breaker-threshold": _from_one_to(99),
-    "x-breaker-window": _from_one_to(MAX_BREAKER_WINDOW),
-    "x-breaker-min-deliveries": _from_one_to(MAX_BREAKER_WINDOW),
+    "x-breaker-threshold": _positive_integer_up_to(99),
+    "x-breaker-window": _positive_integer_up_to(MAX_BREAKER_WINDOW),
+    "x-breaker-min-deliveries": _positive_integer_up_to(MAX_BREAKER_WINDOW),
     "x-breaker-backoff": _breaker_backoff,
-    "x-breaker-probes": _from_one_to(100),
+    "x-breaker-probes": _positive_integer_up_to(100),
 }
 """The arguments of the dispatch gate (see ``gate``)."""
 STREAM_ARGUMENTS: Mapping[str, Validator] = {

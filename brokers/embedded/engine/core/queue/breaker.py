@@ -24,7 +24,7 @@ class _Round:
     total: int = 0
     failed: int = 0
     positions: list[int] = field(default_factory=list)
-    """The failed messages, except those in ranges that are too long to consist of poison messages."""
+    """The positions of the failed messages. Long ranges are omitted, because they are not poison messages."""
 
 
 class FailureWindow:
@@ -119,7 +119,7 @@ class Probes:
         self.avoided: dict[int, None] = {}
         """The positions of failed probes, oldest first. Other messages are tried before these are tried again."""
         self._failed_since_success: set[int] | None = None
-        """The first two messages that have failed since the last success. None until a probe succeeds."""
+        """The first two messages that have failed since the last successful probe. None until a probe succeeds."""
         self._backoff_step = failed_count
         self._score = 0
         self._next_delay_ms: int | None = self._backoff_ms

@@ -43,7 +43,10 @@ class UnreadyBytes:
         self.get_body_sizes = get_body_sizes
         self._sizes: dict[int, int] = {}
         self.overestimate = 0
-        """The bytes in ``QueueState.bytes`` that belong to no message. Removals of exact sizes do not change it."""
+        """The bytes by which ``QueueState.bytes`` exceeds the real size.
+
+        Removing messages by exact size keeps it.
+        """
         self.uncounted: IntervalSet | None = None
         """The messages that a recount of the ready bytes has yet to read. None if no recount has started."""
         self._unexplained = 0
@@ -121,7 +124,7 @@ class Dispatcher:
         self.parked = IntervalSet()
         """Positions of messages that are withheld until a retry is due or their delivery count is committed."""
         self.bound_for_back = IntervalSet()
-        """Positions of the parked messages that ``unpark`` places behind the ready messages."""
+        """Positions of the parked messages that ``unpark`` requeues at the back of the queue."""
         self.settling = IntervalSet()
         """Positions of messages whose removal or dead-lettering is proposed but not yet committed."""
         self.check_expiry: Callable[[int, int], tuple[int, bool]] | None = None
@@ -300,9 +303,9 @@ class Dispatcher:
     def settle(self, key: ConsumerKey | None, ranges: Iterable[Run], *, allow_late: bool = True) -> list[Run]:
         """Start removing the messages that a consumer acked or rejected. Return the newly affected position ranges.
 
-        With ``allow_late``, this also settles a message that was requeued because its consumer was presumed
-        dead, even if another consumer holds it now. In a queue with message groups, that consumer must settle it,
-        because it would otherwise still be working on it when the group's next message is delivered.
+        With ``allow_late``, this also settles a message that was requeued because its consumer was presumed dead,
+        even if another consumer holds it now. In a queue with message groups, only the current holder may settle
+        it. Otherwise the holder would still be working on it when the group's next message is delivered.
         """
         consumer = self.attached.get(key) if key is not None else None
         settled: list[Run] = []
@@ -513,7 +516,10 @@ class Dispatcher:
         return None if ready_run is None else ready_run.first
 
     def oldest_of_tiers(self) -> int | None:
-        """Like ``head``, but for the older of a quorum queue's two priorities. None for other queues."""
+        """Like ``head``, but return the older of a quorum queue's next normal and next high-priority message.
+
+        Return None unless the queue has both priorities.
+        """
         ready_run = self._next(1, self.state.next_position, self._ready.oldest_of_tiers)
         return None if ready_run is None else ready_run.first
 

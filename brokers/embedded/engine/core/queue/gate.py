@@ -210,7 +210,7 @@ class Gate:
 
     @property
     def ends_with_backlog(self) -> bool:
-        """True if a resume rate or an open circuit breaker ends when no message is left to deliver."""
+        """True if a resume rate or an open circuit breaker is in force. Both end when the backlog is empty."""
         return not self.paused and (self.record.resume_rate is not None or self.probes is not None)
 
     def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int, blocked_count: int) -> None:

@@ -76,7 +76,11 @@ class _Block:
 
     def __init__(self) -> None:
         self.keys: array[int] | dict[int, int] | int = array("q", bytes(8 * BLOCK_MESSAGES))
-        """One key per position, the keys of the few unsettled messages by position, or the key that all share."""
+        """The group keys, in one of three forms.
+
+        An array has one key per position. A dict has the keys of only the unsettled messages, by position. An int
+        is the key that all messages of the block share.
+        """
         self.settles_until_review = 1
 
 

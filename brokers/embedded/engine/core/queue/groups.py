@@ -26,7 +26,7 @@ STEP_MESSAGES: Final = 256
 STEP_WORK: Final = 16
 """The fixed cost of a step, in the unit of ``MAX_WORK_PER_ITERATION``."""
 YIELD_AFTER_REQUEUES: Final = 2
-"""A head that was requeued this often lets other groups go first, so that it cannot monopolize a consumer."""
+"""After this many requeues of a group's head, other groups go first, so that it cannot monopolize a consumer."""
 TRIM_INTERVAL_BOUNDS: Final = 128
 MAX_SKIPPED_BLOCKS: Final = 16
 """The number of index blocks that one step skips if they contain only messages of blocked groups."""
@@ -59,7 +59,10 @@ class _Waiting:
                     break
 
     def pop(self, settled: IntervalSet, index: GroupIndex, key: int) -> int | None:
-        """Remove and return the first position after one range of settled messages, or None if none is left."""
+        """Remove and return the next position of the group ``key``, or None if none is left.
+
+        Only the first range of settled messages is skipped, so the returned message may be settled.
+        """
         self._skip_settled(settled)
         bounds = self._bounds
         while (start := self._start) < len(bounds):
@@ -113,7 +116,7 @@ class GroupScheduler:
     ) -> None:
         self.index = index
         self.requested_end = 0
-        """The position after the last message that was delivered, or that waits for the watermark."""
+        """The position after the last message that was delivered or is waiting for the watermark."""
         self.is_behind = False
         """True if the work limit of this event loop iteration was reached, so ``next`` may have missed messages."""
         self._state = state
@@ -131,12 +134,12 @@ class GroupScheduler:
         self._waiting: dict[int, _Waiting] = {}
         self._deliverable = IntervalSet()
         self._back = RequeuedToBack()
-        """Deliverable messages that let others go first."""
+        """Deliverable messages that were requeued behind the other ready messages."""
         self._removed: deque[Run] = deque()
         self._returned: deque[tuple[int, int, bool]] = deque()
         self._claimed: deque[Run] = deque(held.runs())
         self._inherited: dict[int, int] = {}
-        """The group keys, by position, of unacked messages that this scheduler did not release.
+        """The group keys, by position, of unacked messages that this scheduler did not select for delivery.
 
         One that was delivered before a policy enabled groups need not be a head, but it still blocks its group.
         """
@@ -294,7 +297,10 @@ class GroupScheduler:
             self._offer(position, key)
 
     def _offer(self, position: int, key: int, boundary: int | None = None) -> None:
-        """Make a head or a message without a group deliverable, behind those below ``boundary``, if it is ready."""
+        """Make the message at ``position`` deliverable if it is ready. It must be a head or have no group.
+
+        With ``boundary``, it is delivered after the messages below that position.
+        """
         state = self._state
         if key in self._inherited_counts or position in state.dying or position in state.settled:
             return

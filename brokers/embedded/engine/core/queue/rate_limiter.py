@@ -6,7 +6,7 @@ from typing import Final
 
 NS_PER_MS: Final = 10**6
 MAX_CATCH_UP_MS: Final = 100
-"""How much lost time a queue with a backlog makes up for.
+"""The maximum delay for which a queue with a backlog compensates by delivering faster.
 
 Timers fire late and acks arrive in batches. Without this tolerance, high rates would not be reached.
 """
@@ -25,7 +25,7 @@ class RateLimiter:
         self._now_ns = self._spent_until_ns = last_delivery_at * NS_PER_MS
         self._interval_ns = 1
         self._catch_up_until: int | None = 0
-        """Unused tokens accumulate until this time. None means for as long as a consumer waits for them."""
+        """Unused tokens accumulate until this time. None means no time limit, while a consumer is waiting."""
 
     def refill(self, rate: float, now: int) -> None:
         """Add the tokens that ``rate`` (messages per second) has yielded by ``now``."""

@@ -58,7 +58,7 @@ class Lane:
         self.explicit = IntervalSet()
         """The positions of the ready messages below ``cursor``, such as requeued ones."""
         self.sent = sent
-        """The position from which on no message has been delivered."""
+        """No message at or after this position has been delivered."""
 
 
 class ReadyRun(NamedTuple):
@@ -94,7 +94,10 @@ class ReadyMessages:
         self._back = RequeuedToBack()
         """As in RabbitMQ, these messages have the lowest priority, so that they cannot block any others."""
         self._taken_count = 0
-        """The number of messages taken, except those requeued to the head. It decides which tier is next."""
+        """The number of messages taken, except those requeued to the head.
+
+        It decides which priority is served next.
+        """
         self.is_fifo = not highest
         """True while the next message is always the ready one with the lowest position."""
         self._taken_ahead: IntervalSet | None = None
@@ -127,7 +130,7 @@ class ReadyMessages:
 
     @property
     def sent(self) -> int:
-        """The position from which on no message has been delivered."""
+        """The position at or after which no message has been delivered."""
         return max(lane.sent for lane in self._lanes)
 
     def mark_sent(self, end: int) -> None:
@@ -148,7 +151,7 @@ class ReadyMessages:
         return None
 
     def oldest_of_tiers(self, ceiling: int) -> ReadyRun | None:
-        """Return the older of the two priorities' next messages, or None unless the queue has both tiers."""
+        """Return the next messages of the priority whose next message is older, or None without two tiers."""
         if not self._is_two_tier:
             return None
         runs = filter(None, (self._next_in_lane(lane, ceiling) for lane in self._lanes))

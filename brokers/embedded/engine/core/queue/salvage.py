@@ -141,7 +141,10 @@ def _add_unsettled(plan: SalvagePlan, state: QueueState, read: Callable[[int], E
 
 
 def continue_at(state: QueueState, position: int) -> None:
-    """Make the new, empty ``state`` start at ``position``, so that a late ack cannot settle a salvaged message."""
+    """Start the new, empty ``state`` at ``position``, so that salvaged messages get new positions.
+
+    A late ack for an old position then cannot settle a salvaged message.
+    """
     state.next_position = state.kept = position
     state.settled = IntervalSet(position)
 

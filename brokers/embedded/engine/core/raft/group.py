@@ -62,7 +62,7 @@ from brokers.embedded.engine.core.raft.types import (
 MAX_TIE_BREAK_ROUNDS = 3
 """For this many rounds, competing pre-candidates yield to the better one. After that, any of them may proceed."""
 REBUILD_TERM_GAP = 1 << 24
-"""A log that is rebuilt outside Raft (a salvage) starts this many terms ahead. See ``Group.promotable``."""
+"""The number of terms that a salvage skips when it rebuilds a log outside Raft. See ``Group.promotable``."""
 CONFIG_SCAN_BYTES = 4 << 20
 """Read size when scanning the log for configuration entries."""
 MAX_DEFERRED_ENTRY_BYTES = 16 << 10
@@ -159,7 +159,10 @@ class Group:
         self.installing = False
         self.damaged = False
         self.repair_target = (-1, 0)
-        """The leader's ``(term, commit index)`` when it first addressed this process, if the log needs repair."""
+        """The ``(term, commit index)`` that a damaged log must reach to count as repaired.
+
+        They come from the leader's first message in that term that names this process's boot ID.
+        """
         self.needs_snapshot = False
         """True if the group's initial state is lost. Entries cannot be applied until a snapshot is installed."""
 

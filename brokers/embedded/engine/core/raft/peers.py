@@ -183,7 +183,7 @@ class Progress:
     held_until: int = 0
     """The leader sends the follower nothing until this index is committed."""
     caught_up_in_tick: int = -1
-    """The value of ``NodeContext.tick_count`` when the last append was sent, or -1 if it left entries behind."""
+    """The ``NodeContext.tick_count`` of the last append, or -1 if that append did not include all new entries."""
 
     def __post_init__(self) -> None:
         self.node = self.peer.node

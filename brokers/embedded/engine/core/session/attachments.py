@@ -101,8 +101,8 @@ class Attachments:
     def _revalidate(self, exclusive: bool, order: int) -> bool:
         """Return whether a reconnecting consumer may stay despite exclusivity, and revoke conflicting consumers.
 
-        Of two conflicting grants the later one stands, because it was made after the earlier one had been
-        given up. A consumer that has not yet been notified of its admission has no grant.
+        Of two conflicting consumers, the one that was admitted later stays, because the earlier one was considered
+        gone by then. A consumer counts as admitted only once it has been notified.
         """
         if not self._has_exclusive_conflict(exclusive):
             return True

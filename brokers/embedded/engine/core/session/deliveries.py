@@ -71,7 +71,10 @@ class Deliveries:
         self._attachments = attachments
         self._gate = gate
         self._is_turn_of_gets = True
-        """Consumers and ``basic.get`` take turns at a restricting gate, so that neither starves."""
+        """True if ``basic.get`` is served before the consumers.
+
+        While the gate restricts deliveries, the two alternate, so that neither starves.
+        """
         self.delivered = 0
         self.redelivered = 0
         self._proposed_watermark = state.watermark
@@ -143,7 +146,10 @@ class Deliveries:
         return assign() if (probes := self._gate.probes) is None else self._assign_probe(probes, assign)
 
     def _assign_probe(self, probes: Probes, assign: Callable[[], Assignment | None]) -> Assignment | None:
-        """Assign the first message that has not failed as a probe, to get past a poison message."""
+        """Assign one message as a circuit breaker probe.
+
+        Skip those of failed probes, which may be poison messages.
+        """
         dispatcher = self._dispatcher
         skipped: list[Run] = []
         while (assignment := assign()) is not None and assignment.first in probes.avoided:

@@ -211,7 +211,7 @@ class ExpiryAndLimits:
 
     @property
     def requeues_to_back(self) -> bool:
-        """True if a client's requeue goes behind the ready messages. A delayed one lets them pass anyway."""
+        """True if requeued messages go behind the ready messages. A delayed retry makes that unnecessary."""
         return self.settings.requeues_to_back and self.settings.delayed_retry is None
 
     def add_parked(self, count: int) -> None:

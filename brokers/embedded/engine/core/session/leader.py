@@ -58,12 +58,12 @@ class LeadershipCheck:
         self.is_requested = False
         """True while a delivery or a request waits for leadership to be confirmed."""
         self._confirmed_count = 0
-        """The count of pauses and lost peers (``suspicion_count``) up to which leadership is confirmed."""
+        """The highest ``Multi.suspicion_count`` for which leadership is confirmed."""
         self._proposed = (0, 0)
         """``(log index, suspicion count)`` of the first entry proposed since the last pause or lost peer."""
 
     def begin(self, suspicion_count: int) -> None:
-        """Treat leadership as confirmed up to the count of pauses and lost peers at the term's no-op entry."""
+        """Treat leadership as confirmed for ``suspicion_count``, the value when the term's no-op was proposed."""
         self.suspicion_count = self._confirmed_count = suspicion_count
         self._proposed = (0, suspicion_count)
 
@@ -73,7 +73,7 @@ class LeadershipCheck:
 
     @property
     def needs_entry(self) -> bool:
-        """True if an entry must be proposed to confirm leadership. Any entry will do."""
+        """True if an entry of any kind must be proposed to confirm leadership."""
         return self.is_requested and self._proposed[1] != self.suspicion_count
 
     def proposed(self, index: int) -> None:
@@ -589,7 +589,10 @@ class QueueLeader:
         return has_more or bool(dispatcher.expired) or dispatcher.is_searching
 
     def _count_blocked(self) -> int:
-        """Return the ``blocked_count`` for ``Gate.finish``, so that a stuck group does not prolong a limit."""
+        """Return the number of ready messages if all of them wait for their message group, or else 0.
+
+        ``Gate.finish`` uses it, so that a blocked group does not keep a resume rate or an open breaker in force.
+        """
         dispatcher, gate = self.dispatcher, self.gate
         if dispatcher.groups is None or not gate.ends_with_backlog:
             return 0

@@ -51,7 +51,10 @@ class PublishBacklog:
         self.links: dict[QueueLink, None] = {}
         """The queue proxies that have uncommitted batches (an ordered set)."""
         self.allowance = inf
-        """Bytes that may be sent now. The last batch may overdraw it, and the next allowance repays that."""
+        """Bytes that may be sent now.
+
+        The last batch may exceed it, and the excess is deducted from the next value.
+        """
         self.max_batch_bytes = inf
         """Size of the largest batch that the disks have room for."""
         self.blocked = False

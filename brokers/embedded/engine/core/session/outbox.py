@@ -20,7 +20,10 @@ class Outbox:
         self.after_settlement: list[tuple[int, m.Message]] = []
         """Replies that wait until all pending settlements are committed."""
         self.settled_to: dict[int, m.SettledTo] = {}
-        """The reply to each node's latest settlement, which waits likewise and covers its earlier ones."""
+        """The reply to each node's latest settlement, which also covers its earlier ones.
+
+        Like ``after_settlement``, it waits until the pending settlements are committed.
+        """
         self.on_commit: dict[int, list[tuple[int, m.Message]]] = {}
         """Replies to send and requests to serve once the entry at a log index is committed."""
         self.last_index = 0

@@ -39,7 +39,7 @@ def known_nodes(config: ClusterConfig, state: MetadataState) -> list[NodeConfig]
 def find_admitted(
     nodes: Iterable[NodeConfig], state: MetadataState, applicant: NodeConfig
 ) -> NodeConfig | None:
-    """Return the node that ``applicant`` was admitted as, unless that node has started and may have voted."""
+    """Return the node that was already created for ``applicant``, unless it has started and may have voted."""
     for node in nodes:
         info = state.nodes.get(node.id)
         if replace(node, id=applicant.id, name=applicant.name) == applicant and not (info and info.boot):

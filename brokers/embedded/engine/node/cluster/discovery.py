@@ -62,7 +62,7 @@ class DiscoveryApi(Api):
 
 
 def record_removals(folder: Path, hosts: Iterable[str]) -> None:
-    """Store the current time as that of the removal of ``hosts``."""
+    """Record that ``hosts`` were removed from the cluster now."""
     now = time.time()
     recent = {host: at for host, at in _read_removals(folder).items() if now - at < MAX_REJOIN_DELAY_S}
     write_atomically(folder / _REMOVALS_FILE, json.dumps(recent | dict.fromkeys(hosts, now)).encode())

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 MIN_SEARCH_INTERVAL_S: Final = 0.5
 MAX_SEARCH_INTERVAL_S: Final = 4.0
-"""The interval doubles up to this limit while a node stays away. A node that starts announces itself sooner."""
+"""The search interval doubles up to this limit while a node is unreachable. A starting node announces itself."""
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class _Hello(Struct):
 
 
 class Sighting(NamedTuple):
-    """A remote node that has proven its key at ``address``, and the ``host`` that it reports for itself."""
+    """A remote node that has authenticated with its key at ``address``, and the ``host`` that it reports."""
 
     node_id: int
     host: str
@@ -112,9 +112,9 @@ class Locator(Api):
         return {"hosts": {str(node_id): host for node_id, host in self._peers.linked_hosts().items()}}
 
     async def _ask_peer(self, tls: TlsContexts, peer: int, missing: list[NodeConfig]) -> None:
-        """Visit the hosts at which ``peer`` reaches the ``missing`` nodes.
+        """Ask ``peer`` at which hosts it reaches the ``missing`` nodes, and contact those hosts.
 
-        The metadata cannot tell: a node commits its host only once it has a link to the leader.
+        The metadata may be outdated, because a node commits its host only once it has a link to the leader.
         """
         try:
             hosts = (await self._calls.call_node(peer, api.GetLinkedHosts()))["hosts"]

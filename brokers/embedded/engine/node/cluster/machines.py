@@ -412,7 +412,10 @@ class Machines(Api):
             )
 
     async def _is_running(self, other: int) -> bool:
-        """Ping a node. Its link proves nothing, because a link outlives a lost machine for a short time."""
+        """Ping a node.
+
+        An open link is not enough, because it stays open for a short time after a machine is lost.
+        """
         try:
             await self._calls.call_node(other, api.Ping())
         except ControlError:

@@ -65,7 +65,10 @@ class Memberships:
         self._left_groups: set[object] = set()
         """The groups that this node left through commands that it has not reapplied since it started."""
         self._unscanned: list[int] = []
-        """The indexes of damaged entries in which this node may have left further groups."""
+        """The indexes of damaged metadata entries that could not be scanned.
+
+        They may remove this node from groups.
+        """
         cluster.scheduler.on_tick(Phase.SLOW_CHECKS, self.check)
 
     def scan_unapplied_log(self) -> None:

@@ -57,9 +57,9 @@ SUSPECT_AFTER_S: Final = 0.8
 That happens before ``LINK_TIMEOUT_TICKS``, so the peer's consumers keep their messages.
 """
 MIN_CARRIER_AGE_TICKS: Final = 150
-"""A direct link carries relayed traffic only when it is this old (3 s).
+"""Minimum age of a direct link (3 s) before it carries relayed traffic.
 
-After a restart or a partition, the direct link that is still missing is about to come up too.
+After a restart or a partition, the missing direct link usually connects within this time, so no relay is needed.
 """
 PROBE_ATTEMPTS: Final = 3
 HEARTBEAT_TICKS: Final = 25
@@ -116,7 +116,7 @@ class PeerLink(asyncio.Protocol):
         """The node that relays this link, or 0 if it is direct."""
         self.secret = b""
         self.certificate = ""
-        """With ``secret``, the credentials that the peer has authenticated with."""
+        """The peer's certificate. It and ``secret`` are the credentials with which the peer has authenticated."""
         self.is_outdated = False
         """The link works, but is to be replaced by one with the current credentials."""
 
@@ -399,7 +399,7 @@ class Peers:
         return ""
 
     def address_problem(self, hello: dict[str, Any], expected: int | None) -> str:
-        """Return why a node of this cluster is not the one that belongs at its address, or an empty string."""
+        """Return an error text if the peer has an unexpected node ID or an unverified new host, or else ""."""
         node_id = hello.get("id")
         if hello.get("cluster") != self._cluster or not isinstance(node_id, int):
             return ""

@@ -31,7 +31,10 @@ LOCK_POLL_INTERVAL_S: Final = 0.05
 RETRY_INTERVAL_S: Final = 1.0
 MAX_REPORTED_ITEMS: Final = 10
 _OPTIONAL_SECTIONS: Final = frozenset({"parameters", "global_parameters"})
-"""The sections that configure plugins such as shovels. Without any other item, messages or access could be lost."""
+"""The sections that configure plugins such as shovels. A rejected item in them does not stop the import.
+
+All other items are required, because messages or access could be lost without them.
+"""
 _FEDERATION_KEYS: Final = frozenset({"federation-upstream", "federation-upstream-set"})
 _TRANSIENT_ERRORS: Final = frozenset(
     {protocol.TIMEOUT, protocol.OUTCOME_UNKNOWN, protocol.NO_QUORUM, protocol.BUSY}

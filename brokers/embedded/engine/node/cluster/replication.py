@@ -96,9 +96,9 @@ class Replication:
         self._previous_sync = sync_marker.read(me)
         self._is_outdated = False
         self.has_lost_log_end = False
-        """True if a single node has started without its latest records. No replica can supply them."""
+        """True if a single-node cluster has started without its latest records. No replica can supply them."""
         self._unrecorded_losses = 0
-        """Detections of an outdated log that are not durable yet."""
+        """The number of detected log losses whose damage markers are not durable yet."""
         self._sync_waiter = SyncWaiter(loop, self._on_synced)
         self.log, self.images = Log.open(
             directory,

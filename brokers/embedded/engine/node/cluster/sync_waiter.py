@@ -11,7 +11,7 @@ MAX_WAIT_S = 0.002
 MAX_WAIT_BYTES = 8 << 10
 """A larger write comes from a busy node, which has other work to do in the meantime."""
 MAX_SKIPPED_WRITES = 256
-"""After a wait has timed out, at most this many writes proceed without one."""
+"""After a wait has timed out, at most this many writes skip the wait."""
 
 
 class SyncWaiter:
@@ -37,7 +37,7 @@ class SyncWaiter:
             self._loop.call_soon_threadsafe(self._drain)
 
     def wait(self, size: int) -> None:
-        """Wait for the write of ``size`` bytes that has just started, if that is likely to pay off."""
+        """Wait for the write of ``size`` bytes that has just started, if it is likely to finish quickly."""
         if size > MAX_WAIT_BYTES:
             return
         if self._writes_to_skip:

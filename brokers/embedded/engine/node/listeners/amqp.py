@@ -362,7 +362,7 @@ class ClientSockets:
             for _ in range(2)
         )
         self.checks = [self._short_heartbeats]
-        """The checks to which each new socket is added."""
+        """The recurring checks in which each new socket is registered."""
         scheduler.add_work_source(lambda: self.dirty)
 
     def add(self, client: AmqpSocket) -> None:

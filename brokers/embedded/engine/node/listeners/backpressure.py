@@ -30,10 +30,10 @@ NOTIFY_AFTER_S = 3.0
 LINK_BACKLOG_FRACTION = 1 / 16
 """Backlog at which a stalled link throttles its publishers, as a fraction of ``Alarms.throttle_bytes``."""
 SLOW_LINKS_FACTOR = 4
-"""Stalled links that have a leader are left out of the node-wide sum up to this multiple of
-``Alarms.throttle_bytes``.
+"""Limit on the backlog that is exempt from the node-wide throttle, as a multiple of ``Alarms.throttle_bytes``.
 
-Beyond that, the disks are slow for many publishers, and all of them have to wait.
+It applies to stalled links that have a leader. Beyond it, the disks are slow for many publishers, and all of them
+have to wait.
 """
 LEADERLESS_MEMORY_FRACTION = 0.25
 """Fraction of the memory limit for the backlog of links without a leader. Clients that reconnect are not bounded by

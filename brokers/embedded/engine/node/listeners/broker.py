@@ -64,7 +64,7 @@ CAPABILITIES = {
 
 @dataclass(frozen=True, slots=True)
 class ClientControls:
-    """The open connections, and the limits that apply to all of them. Alarms and queues use them too."""
+    """The open connections, and the node-wide limits on them. Shared by the broker, the alarms and the queues."""
 
     connections: dict[Connection, str]
     flow: PublishFlowControl

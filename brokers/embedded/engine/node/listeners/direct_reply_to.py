@@ -211,7 +211,10 @@ class ReplyTarget:
 
 
 def is_reachable_from(address: str, vhost: str) -> bool:
-    """Return whether publishers in ``vhost`` may use ``address``. One without a vhost has no consumer."""
+    """Return whether publishers in ``vhost`` may use ``address``.
+
+    An address without a vhost tag is allowed, because no consumer has such an address.
+    """
     tags = address.removeprefix(ADDRESS_PREFIX).split(".")[2:]
     return not tags or tags == [_vhost_tag(vhost)]
 

@@ -62,7 +62,7 @@ class Revocation:
         elif connection.state is ConnectionState.RUNNING:
             self._reviews[connection] = False
             self._slice.run(
-                partial(connection.call_isolated, self._advance, connection, self._steps(connection))
+                partial(connection.call_isolated, self._continue_review, connection, self._steps(connection))
             )
 
     def admit_delivery(self, consumer: ClientConsumer) -> bool:
@@ -111,12 +111,14 @@ class Revocation:
             return f"access to vhost '{vhost}' was revoked for user '{name}'"
         return ""
 
-    def _advance(self, connection: Connection, steps: Steps) -> None:
+    def _continue_review(self, connection: Connection, steps: Steps) -> None:
         if connection not in self._reviews:
             return
         for _ in steps:
             if self._slice.is_over:
-                self._slice.defer(partial(connection.call_isolated, self._advance, connection, steps), self)
+                self._slice.defer(
+                    partial(connection.call_isolated, self._continue_review, connection, steps), self
+                )
                 return
         if self._reviews.pop(connection, False):
             self.review(connection)

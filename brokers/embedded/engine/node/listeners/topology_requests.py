@@ -245,10 +245,9 @@ class TopologyRequests:
         self._requests.defer(request, can_decide, retry)
 
     def _if_queue_is_open(self, context: Context, method: m.Method, decision: Decision) -> Decision:
-        """Make ``queue.bind`` wait for an answer from the queue's leader, which a queue being deleted never gives.
+        """Make ``queue.bind`` wait until the queue's leader confirms that the queue is not being deleted.
 
-        A delete with an unknown outcome may be in progress, and would later remove the new binding with the
-        queue.
+        A delete with an unknown outcome may be in progress, and would later remove the new binding with the queue.
         """
         if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
             return decision

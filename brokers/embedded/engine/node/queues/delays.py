@@ -36,9 +36,12 @@ from brokers.embedded.engine.node.queues.replicas import QueueReplica
 MAX_SCHEDULE_SIZE = 200_000
 """Maximum number of due times in memory per exchange. Later ones are read from the log again when needed."""
 MAX_SCHEDULED_PER_NODE = 400_000
-"""Full size of all schedules together. A due time takes about 130 bytes."""
+"""Maximum number of due times in all schedules together, before scaling to the memory limit.
+
+A due time takes about 130 bytes.
+"""
 MIN_SCHEDULE_SIZE = 1000
-"""A smaller schedule would spend its time on rescanning the log."""
+"""Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
 MAX_IN_FLIGHT = 2_000
 """Maximum number of released but uncommitted messages per exchange."""
 TIME_SLICE_S = 0.005

@@ -63,7 +63,10 @@ class QueueLifecycle:
         self._replication.remove_group(info.group)
 
     def reconfigure(self, groups: Iterable[int]) -> None:
-        """Apply the current policies and cluster format to queues, in time slices. Each waits for its turn."""
+        """Apply the current policies and cluster format to queues, in time slices.
+
+        A queue's settings count as outdated until it has been reconfigured.
+        """
         for group in groups:
             self._queues.invalidate_settings(group)
             self._broker.slice.run(partial(self._reconfigure, group))

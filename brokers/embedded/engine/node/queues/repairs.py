@@ -119,11 +119,11 @@ class Repairs(Api):
         self._leaderless: set[int] = set()
         """The groups that had lost records and had no leader in the previous round."""
         self._requested: dict[int, int] = {}
-        """For each group, an entry that another replica has asked for and that this one has not received."""
+        """By group, the index of an entry that another replica has requested and that this replica lacks too."""
         self._settled_at: dict[Fault, int] = {}
-        """For each lost entry that holds only history, the applied index at which that was first true."""
+        """For each lost entry without unsettled messages, the applied index at which that was first observed."""
         self.heads: dict[Fault, bytes] = {}
-        """The records that no local copy repairs, with the known start of their payloads."""
+        """The damaged records that have no intact local copy, each with the known start (head) of its payload."""
         cluster.scheduler.on_tick(Phase.MAINTENANCE, self.tick)
 
     @property
@@ -326,7 +326,10 @@ class Repairs(Api):
     # -- records without a copy -----------------------------------------------------------------------
 
     async def _handle_lost(self, group: int, faults: list[Fault], *, is_final: bool) -> list[LostRecord]:
-        """Give up the entries that the replica can do without, if ``is_final``. Return those that it needs."""
+        """Handle the entries without an intact copy, and return those that the replica still needs.
+
+        With ``is_final``, the other entries are replaced by stand-ins or tombstones where possible.
+        """
         multi, needed, history = self._replication.multi, [], []
         for count, fault in enumerate(faults, 1):
             if count % BATCH_SIZE == 0:

@@ -41,7 +41,7 @@ MAX_CACHED_ENTRIES = 16
 MAX_CACHED_BYTES = 16 << 20
 """Limit of each queue's entry cache. A single entry may exceed it."""
 ENTRY_POOL_BYTES = 64 << 20
-"""Full size of the entry caches and the decoded journals of all queues together."""
+"""Size of the entry caches and decoded journals of all queues together, before scaling to the memory limit."""
 MAX_PACKED_BYTES = 512
 """The largest object that CPython allocates in its own arenas."""
 SEARCH_BATCH_ENTRIES = 1000
@@ -374,7 +374,7 @@ class TransientReplica(QueueReplica):
         self._proposed: deque[tuple[int, bytes]] = deque()
         self._last_index = 0
         self._relocate_above_bytes = self._next_relocation_at = relocate_above_bytes
-        """The total of published bytes at which to check for old messages again."""
+        """The number of published bytes between two checks for old messages to relocate."""
         self.state.open_term(0)
 
     def propose(self, payload: bytes) -> int | None:

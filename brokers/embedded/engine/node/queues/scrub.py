@@ -100,7 +100,7 @@ STEP_TIMEOUT_S = 60.0
 """Time for a group to remove a replica, and for a replica to apply a given entry."""
 DIVERGED_FAULT = "its state diverged from the other replicas; it is being replaced"
 _REPLACE_ME = ""
-"""The answer, in place of a hash, of a fenced replica that cannot recover from its own log."""
+"""The value that a fenced replica reports instead of a hash if it cannot recover from its own log."""
 
 _log = logging.getLogger(__name__)
 

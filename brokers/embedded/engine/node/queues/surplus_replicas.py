@@ -78,7 +78,10 @@ class SurplusReplicas(Api):
         ]
 
     def _is_deleted(self, group: int) -> bool:
-        """Return whether a queue was deleted. Group IDs are sequential, so an unknown ID below the next one was."""
+        """Return whether a queue was deleted.
+
+        Group IDs are sequential, so an unknown ID below the next is deleted.
+        """
         state = self._state
         return group != METADATA_GROUP and group < state.next_group and group not in state.by_group
 
