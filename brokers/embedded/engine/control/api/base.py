@@ -177,7 +177,7 @@ def declare(
         works_in_minority: Check the console's token without waiting for a majority. This is for commands
             that are needed in an outage, and change no replicated data.
         allows_console_vhost: This is for commands that inspect, move or repair replicas, and can neither add
-            messages nor change definitions. See ``management.internal_vhost``.
+            messages nor change definitions. See ``node.cluster.internal_vhost``.
     """
 
     def register(command: _CommandType) -> _CommandType:
