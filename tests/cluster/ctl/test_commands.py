@@ -290,5 +290,7 @@ def test_installed_tools_run_without_django_and_replace_nothing(node: Cluster, t
         result = run(*tool, "-q", "ping", PYTHONPROFILEIMPORTTIME="1")
         assert result.stdout == "Ping succeeded\n"
         assert not re.search(
-            r"\| +(django|starlette|cryptography|brokers\.engine\.node)$", result.stderr, re.MULTILINE
+            r"\| +(django|starlette|cryptography|brokers\.embedded\.engine\.node)$",
+            result.stderr,
+            re.MULTILINE,
         )
