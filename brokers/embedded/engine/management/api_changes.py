@@ -45,6 +45,8 @@ class RecordedCalls:
 def _describe(change: api.Event, method: str, params: Params, result: object, actor: api.Actor) -> Row:
     outcome = result if isinstance(result, dict) else {}
     if change is api.OTHER_CALL:
+        if issubclass(api.COMMANDS[method], api.VhostCommand):
+            params = {"vhost": "/", **params}  # Clients omit parameters that have their default value.
         names = (str(params[key])[:MAX_NAME_CHARS] for key in ("vhost", "name", "node") if key in params)
         target = f"{method}({', '.join(names)})"
     elif change.resource == "definitions":
