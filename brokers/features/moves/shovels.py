@@ -45,7 +45,7 @@ RECONNECT_DELAY_FACTOR: Final = 8
 
 RabbitMQ makes two attempts at a time, so a third of that limit is used when the move fails.
 """
-_PASSWORD_SALT: Final = "brokers.operations.move_way"  # noqa: S105  a salt
+_PASSWORD_SALT: Final = "brokers.operations.move_way"  # noqa: S105  a salt, which resumed moves depend on
 """Not a module path. Changing it changes the password of the temporary user of every move in progress."""
 QUEUE_TYPES: Final = ("quorum", "classic")
 DESTINATION_DELETED_MESSAGE: Final = gettext_noop(

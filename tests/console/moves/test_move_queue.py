@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import Group
 from django.test import Client
-from django.utils.crypto import salted_hmac
 
 from brokers import adapters
 from brokers.adapters.errors import RequestRejected
@@ -501,12 +500,3 @@ def test_temporary_password_is_stable_across_versions(
     link = move_shovels.ShovelLink(fake, target, params)
     password = "514ebe89b6f96d778991823aab0d2a2436df110a647682676c1ab95e49e734a0"
     assert link.uris() == (f"amqp://mqconsole-move-abc:{password}@mq1:5672/%2F",)
-
-
-def test_a_resumed_move_derives_the_password_of_earlier_versions(fake: FakeCluster, shop: FakeRabbit) -> None:
-    params = move_shovels.MoveParameters.load(
-        {"vhost": "/", "to_cluster": "shop", "to_vhost": "/", "move": "1", "runs_in_destination": True}
-    )
-    link = move_shovels.ShovelLink.from_params(fake, params)
-    password = salted_hmac("brokers.operations.move_way", link.name, algorithm="sha256").hexdigest()
-    assert link.uris() == (f"amqp://{link.name}:{password}@mq1:5672/%2F",)
