@@ -28,7 +28,7 @@ def status_when_waiting(cluster: Cluster, cause: str, exit_code: int = EXIT_NO_M
 
 
 def run_suggested_recovery(cluster: Cluster, status: str) -> None:
-    [arguments] = re.findall(r"mqconsole cluster (recover.*)", status)
+    [arguments] = re.findall(r": mqconsole cluster (recover.*)", status)
     cluster.close()
     result = ClusterCommand(cluster.config.home)(*arguments.split(), "--yes")
     assert result.returncode == 0, result.stderr
