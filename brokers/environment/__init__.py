@@ -177,7 +177,7 @@ class Tls(Section):
     MQ_TLS_CA = Variable(PATH, "")
     """PEM file with the CA that signs client certificates"""
     MQ_TLS_VERIFY = Variable(_VERIFY_MODE, "", "optional if a CA is set")
-    """Whether clients must present a certificate"""
+    """Verification mode for client certificates"""
     MQ_TLS_LOGIN_FROM = Variable(choice("distinguished_name", "common_name"), "distinguished_name")
     """Certificate field that names the user"""
     MQ_AMQPS_PORT = Variable(types.PORT, None, "downward from MQ_AMQP_PORT - 1")

@@ -146,7 +146,7 @@ class ClientConsumer(Protocol):
     prefetch: int
     """The limit on unacked messages, or 0 for none."""
     granted_credit: int | None
-    """How many more messages the queue may send, regardless of acks. None means that ``prefetch`` applies."""
+    """The remaining delivery credit in messages, independent of acks. If None, ``prefetch`` applies."""
     uses_shared_prefetch: bool
     """True if the consumer counts toward its channel's limit. The broker resets it for a stream reader."""
     unsettled: int

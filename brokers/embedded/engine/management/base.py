@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 NEW_LEADER_TIMEOUT_S: Final = 3.0
-"""How long to wait for a new leader when the leader is lost during a call."""
+"""The timeout for the election of a new leader after the leader is lost during a call."""
 POLL_INTERVAL_S: Final = 0.02
 
 waiting_since: ContextVar[float] = ContextVar("waiting_since")

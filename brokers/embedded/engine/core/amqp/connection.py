@@ -148,7 +148,7 @@ class Connection:
         self.is_stalled = False
         """Whether input processing is waiting for a broker reply, for ``unblock`` or for the next time slice."""
         self.is_blocked = False
-        """Whether the client published while the node was blocking publishes (see ``PublishFlowControl``)."""
+        """True if the client published while the node was blocking publishes (see ``PublishFlowControl``)."""
         self.is_throttled = False
         """True if the socket is not read because the client has published to a congested queue."""
         self.queue_alarm = ""

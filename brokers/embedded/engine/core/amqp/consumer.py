@@ -43,7 +43,7 @@ class Consumer:
     queue: Queue = field(init=False)
     unsettled: int = 0
     granted_credit: int | None = None
-    """How many more messages the queue may send, regardless of acks. None means that ``prefetch`` applies."""
+    """The remaining delivery credit in messages, independent of acks. If None, ``prefetch`` applies."""
     delivered: int = 0
     acked: int = 0
     busy_since: float = 0.0

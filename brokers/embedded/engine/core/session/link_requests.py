@@ -20,7 +20,7 @@ class _PendingRequest:
     end: int = m.ALL_POSITIONS
     """The queue position below which a purge removes messages (see ``messages.Prepare``)."""
     was_sent: bool = False
-    """Whether a purge or ``Close`` has been sent to a leader, which may have executed it."""
+    """True if a purge or ``Close`` has been sent to a leader, which may have executed it."""
 
     @property
     def changes_state(self) -> bool:

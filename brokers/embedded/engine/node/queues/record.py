@@ -1,4 +1,4 @@
-"""What a node knows about one queue, whether or not it has a replica of it."""
+"""A node's state of one queue, with or without a local replica."""
 
 from __future__ import annotations
 
