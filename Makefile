@@ -78,8 +78,9 @@ $(VENV)/.run-installed: requirements/run.lock requirements/setup.sh
 	@sh requirements/setup.sh $(VENV) requirements/run.lock
 	@touch $@
 
+# Compiling would double the installation time, and the tests import a small part of these packages.
 $(VENV)/.dev-installed: requirements/dev.lock requirements/setup.sh
-	@sh requirements/setup.sh $(VENV) requirements/dev.lock
+	@sh requirements/setup.sh $(VENV) requirements/dev.lock --no-compile
 	@touch $@ $(VENV)/.run-installed
 
 # Tests start hundreds of Python processes, so bytecode caching is enabled even if the environment disables it.

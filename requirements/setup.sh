@@ -1,11 +1,13 @@
 #!/bin/sh
 # Creates the virtual environment $1 if it is missing or broken, and installs the lock file $2 into it.
+# Further arguments are options of "pip install".
 # On Debian and Ubuntu, it also installs python3-venv if necessary, which requires root or passwordless sudo.
 # PYTHON selects the interpreter, which must be 3.11 or newer.
 set -eu
 
 venv=$1
 lock=$2
+shift 2
 
 fail() {
     echo "setup: $*" >&2
@@ -65,4 +67,4 @@ if ! { [ -x "$venv/bin/python" ] && is_new_enough "$venv/bin/python" \
 fi
 
 echo "setup: installing $lock (this can take a minute or two)"
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input --require-hashes -r "$lock"
+"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input --require-hashes "$@" -r "$lock"

@@ -50,10 +50,16 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Schedul
     return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
+def pytest_collection() -> None:
+    """Suspend garbage collection: nearly everything that the imports create stays alive."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Exclude the collected tests and Django from garbage collection. Scanning them took a fifth of the run."""
     gc.freeze()
     gc.set_threshold(20_000, 10, 20)
+    gc.enable()
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

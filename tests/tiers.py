@@ -6,6 +6,7 @@ See docs/testing.md.
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -45,6 +46,7 @@ def tier_of(item: pytest.Item) -> str:
     return max([FOLDER_TIERS[_folder_of(item.path, item.config)], *marked], key=TIERS.index)
 
 
+@cache
 def _folder_of(path: Path, config: pytest.Config) -> str:
     """Return the first component of ``path`` below ``tests/``, or an empty string for any other path."""
     tests = config.rootpath / "tests"

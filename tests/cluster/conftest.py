@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.harness import Cluster
+from tests.cluster.harness import Cluster, failures, remove_home
 
 _FAILED = pytest.StashKey[bool]()
 
@@ -45,15 +45,36 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
                 print(cluster.log_tails())
 
 
+@pytest.fixture(scope="package")
+def _reusable_clusters() -> Iterator[list[Cluster]]:
+    """The running cluster that the worker's previous module left, if any."""
+    clusters: list[Cluster] = []
+    yield clusters
+    for cluster in clusters:
+        cluster.close()
+        remove_home(cluster.config.home)
+
+
 @pytest.fixture(scope="module")
-def _cluster_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster") / "home") as cluster:
-        yield cluster.start()
+def _cluster_of_module(
+    _reusable_clusters: list[Cluster], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Cluster]:
+    """The worker's cluster. It is replaced after a module that stops a node or fails."""
+    with ExitStack() as cleanup:
+        if _reusable_clusters:
+            cluster = cleanup.enter_context(_reusable_clusters.pop())
+        else:
+            cluster = cleanup.enter_context(Cluster(tmp_path_factory.mktemp("cluster") / "home")).start()
+        pids, failure_count = list(map(cluster.pid, cluster.names)), len(failures)
+        yield cluster
+        if list(map(cluster.pid, cluster.running())) == pids and len(failures) == failure_count:
+            cleanup.pop_all()
+            _reusable_clusters.append(cluster)
 
 
 @pytest.fixture
 def cluster(_cluster_of_module: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """A healthy, empty three-node cluster. It is started once per module and reset before each test."""
+    """A healthy, empty three-node cluster. Tests share its processes, and each gets a new virtual host."""
     _cluster_of_module.reset()
     yield _cluster_of_module
     if request.node.stash.get(_FAILED, False):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pika
 import pytest
 
@@ -16,14 +14,7 @@ from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A three-node cluster shared by this module."""
-    with Cluster(tmp_path_factory.mktemp("clients")) as cluster:
-        yield cluster.start()
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def adapter(cluster: Cluster) -> EmbeddedCluster:
     return EmbeddedCluster(cluster.config.home)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
@@ -13,14 +11,7 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A three-node cluster shared by this module."""
-    with Cluster(tmp_path_factory.mktemp("lag")) as cluster:
-        yield cluster.start()
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def adapter(cluster: Cluster) -> EmbeddedCluster:
     return EmbeddedCluster(cluster.config.home)
 

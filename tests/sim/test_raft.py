@@ -11,21 +11,16 @@ SEEDS_PER_CHUNK = 25
 
 
 @pytest.mark.parametrize("chunk", range(4))
-def test_raft_invariants_hold(chunk: int) -> None:
+def test_raft_invariants_hold_and_most_proposals_are_confirmed(chunk: int) -> None:
+    confirmed = proposed = 0
     for seed in range(chunk * SEEDS_PER_CHUNK, (chunk + 1) * SEEDS_PER_CHUNK):
         options = Options.from_seed(seed)
+        world = World(options)
         try:
-            World(options).run()
+            world.run()
         except Exception as error:
             error.add_note(f"seed {seed}: {options}")
             raise
-
-
-def test_most_proposals_are_confirmed() -> None:
-    confirmed = proposed = 0
-    for seed in range(1000, 1020):
-        world = World(Options.from_seed(seed))
-        world.run()
         confirmed += len(world.checks.confirmed)
         proposed += world.serial
     assert confirmed > proposed / 2 > 500
