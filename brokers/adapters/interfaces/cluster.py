@@ -94,26 +94,26 @@ class Cluster(ABC):
     def queue(self, vhost: str, name: str) -> Queue:
         """Return the current state of a queue. Raises ``NotFound``."""
 
+    def find_queue(self, vhost: str, name: str) -> Queue | None:
+        """Return the current state of a queue, or None if it does not exist."""
+        try:
+            return self.queue(vhost, name)
+        except NotFound:
+            return None
+
     def recount(self, queue: Queue) -> Queue:
         """Return ``queue`` with live message counts in place of the broker's periodic statistics.
 
         The counts are None if the queue is deleted or unavailable.
         """
-        try:
-            return self.queue(*queue.key)
-        except NotFound:
-            return queue.without_counts()
+        return self.find_queue(*queue.key) or queue.without_counts()
 
     def recount_all(self, queues: Sequence[Queue]) -> list[Queue]:
         with self.batch():
             return [self.recount(queue) for queue in queues]
 
     def has_queue(self, key: QueueKey) -> bool:
-        try:
-            self.queue(*key)
-        except NotFound:
-            return False
-        return True
+        return self.find_queue(*key) is not None
 
     def count_ready(self, key: QueueKey) -> int | None:
         """Return a queue's current number of ready messages, or None if it is unknown. Raises ``NotFound``."""

@@ -169,6 +169,7 @@ class DeleteVHost(AccessOperation[VHostParameters]):
 
     name: ClassVar[str] = "delete-vhost"
     title = gettext_lazy("Delete virtual host")
+    success_message = gettext_noop("Deleted virtual host %(vhost)s.")
     parameter_model = VHostParameters
     target_template = "{vhost}"
 
@@ -216,9 +217,6 @@ class DeleteVHost(AccessOperation[VHostParameters]):
         self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         return still_exists(params.vhost, find_vhost(cluster, params.vhost))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted virtual host %s.") % str(result["vhost"])
 
 
 ADMINISTRATOR = "administrator"
@@ -408,6 +406,7 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
 
     name: ClassVar[str] = "delete-broker-user"
     title = gettext_lazy("Delete broker user")
+    success_message = gettext_noop("Deleted user %(user)s.")
     parameter_model = UserParameters
     target_template = "{user}"
 
@@ -439,15 +438,13 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
     ) -> Iterable[str]:
         return still_exists(params.user, find_user(cluster, params.user))
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted user %s.") % str(result["user"])
-
 
 class DisableBrokerUser(AccessOperation[UserParameters]):
     """Clears a broker user's password and closes its connections."""
 
     name: ClassVar[str] = "disable-broker-user"
     title = gettext_lazy("Disable broker user")
+    success_message = gettext_noop("Disabled user %(user)s.")
     verify_timeout_s = CLOSE_TIMEOUT_S
     parameter_model = UserParameters
     target_template = "{user}"
@@ -493,9 +490,6 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
     ) -> Iterable[str]:
         yield from differences(params.user, find_user(cluster, params.user), result["settings"])
         yield from still_open_problems(cluster, params.user, result["connections"])
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Disabled user %s.") % str(result["user"])
 
 
 class SignOutBrokerUser(AccessOperation[UserParameters]):

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
+import msgspec
+
 from brokers.adapters.interfaces.content import DELAYED, MAX_POSITION, SourceKey, TimeIndex
 from brokers.adapters.stream_gaps import Gap, clip, count_messages
 from brokers.features.backups.errors import BackupError
@@ -26,6 +28,7 @@ PAYLOAD_KEY: Final = "manifest"
 MAX_MANIFEST_BYTES: Final = 256 << 20
 MAX_UNCOMPRESSED_BYTES: Final = 512 << 20
 """The decompressed size limit for a file. Message files are normally much smaller."""
+MAX_STORED_BYTES: Final = MAX_UNCOMPRESSED_BYTES + (1 << 20)
 DEFINITIONS_FILE: Final = "definitions.json.zst"
 
 
@@ -58,7 +61,7 @@ class SavedQueue:
     node: str
     parts: tuple[File, ...]
     delayed: bool = False
-    moments: TimeIndex = ()
+    moments: tuple[tuple[int, int], ...] = ()
     """For a RabbitMQ stream or queue history, pairs of (publish time, message position). Otherwise empty."""
     waiting: int = 0
     """For a queue history, the position of the oldest message still in the queue, assuming in-order acks."""
@@ -216,32 +219,10 @@ def read_manifest(store: Store, name: str, keys: Keys) -> Manifest:
 
 
 def _parse_manifest(content: Mapping[str, Any]) -> Manifest:
-    queues = tuple(map(_parse_queue, content["queues"]))
-    left_out = tuple(SkippedQueue(**row) for row in content.get("left_out", ()))
-    parsed = {"definitions": _parse_file(content["definitions"]), "queues": queues, "left_out": left_out}
-    return Manifest(**{**content, **parsed, "console": _parse_console(content.get("console"))})
-
-
-def _parse_console(content: Mapping[str, Any] | None) -> ConsoleDatabase | None:
-    if content is None:
-        return None
-    secret_key = None if content["secret_key"] is None else _parse_file(content["secret_key"])
-    return ConsoleDatabase(tuple(map(_parse_file, content["parts"])), content["key_id"], secret_key)
-
-
-def _parse_queue(content: Mapping[str, Any]) -> SavedQueue:
-    parts = tuple(_parse_file(part) for part in content["parts"])
-    moments = tuple((int(second), int(position)) for second, position in content.get("moments", ()))
-    gaps = tuple(Gap(*gap) for gap in content.get("gaps", ()))
-    return SavedQueue(**{**content, "parts": parts, "moments": moments, "gaps": gaps})
-
-
-def _parse_file(content: Mapping[str, Any]) -> File:
-    file = File(**content)
-    if not FILE_PATTERN.fullmatch(file.path) or file.path == MANIFEST_FILE:
-        raise ValueError(f"{file.path!r:.100} is not a valid backup file name")
-    if not 0 <= file.raw <= MAX_UNCOMPRESSED_BYTES or not 0 <= file.size <= MAX_UNCOMPRESSED_BYTES + (
-        1 << 20
-    ):
-        raise ValueError(f"{file.path} exceeds the size limit of {MAX_UNCOMPRESSED_BYTES} bytes")
-    return file
+    manifest = msgspec.convert(content, Manifest)
+    for file in manifest.files:
+        if not FILE_PATTERN.fullmatch(file.path) or file.path == MANIFEST_FILE:
+            raise ValueError(f"{file.path!r:.100} is not a valid backup file name")
+        if not 0 <= file.raw <= MAX_UNCOMPRESSED_BYTES or not 0 <= file.size <= MAX_STORED_BYTES:
+            raise ValueError(f"{file.path} exceeds the size limit of {MAX_UNCOMPRESSED_BYTES} bytes")
+    return manifest

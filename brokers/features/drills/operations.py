@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any, ClassVar, Final
 
+import msgspec
+
 from brokers import models
 from brokers.adapters import VERSION
 from brokers.adapters.errors import RequestRejected
@@ -84,7 +86,7 @@ class Drill(BackgroundOperation[DrillParameters]):
         total = stages.STEPS_PER_STAGE * len(nodes)
 
         def step(progress: StageProgress | None) -> Step:
-            fault = None if progress is None else progress.fault.as_json()
+            fault = None if progress is None else msgspec.to_builtins(progress.fault)
             cursor = {"stages": completed, "fault": fault, "versions": versions, "nodes": len(nodes)}
             at = stages.STEPS_PER_STAGE * len(completed) + (0 if progress is None else progress.step)
             note = _("ready") if progress is None else _node_prefix(len(completed), nodes) + progress.note
@@ -115,7 +117,7 @@ class Drill(BackgroundOperation[DrillParameters]):
 
     def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
         if (recorded_fault := cursor.get("fault")) is not None:
-            stages.undo(cluster, Fault.from_json(recorded_fault))
+            stages.undo(cluster, msgspec.convert(recorded_fault, Fault))
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """Return the measurements of the nodes tested so far. They are not compared with the objective."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Literal, TypeVar
@@ -274,13 +274,6 @@ class Fault:
     probes: tuple[str, ...]
     """Names of the probe queues."""
     begun: bool = False
-
-    @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Fault:
-        return cls(data["node"], data["pid"], data["kind"], tuple(data["probes"]), data["begun"])
-
-    def as_json(self) -> dict[str, Any]:
-        return {**asdict(self), "probes": list(self.probes)}
 
 
 @dataclass(frozen=True, slots=True)

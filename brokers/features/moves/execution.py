@@ -55,10 +55,7 @@ def find_queues(cluster: Cluster, vhost: str, names: Sequence[str]) -> list[Queu
     if len(names) != 1:
         wanted = {(vhost, name) for name in names}
         return [queue for queue in cluster.snapshot().queues if queue.key in wanted]
-    try:
-        return [cluster.queue(vhost, names[0])]
-    except NotFound:
-        return []
+    return [queue] if (queue := cluster.find_queue(vhost, names[0])) else []
 
 
 def lossy_publishers(link: ShovelLink) -> Sequence[Endpoint]:

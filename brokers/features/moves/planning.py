@@ -60,10 +60,7 @@ class TargetQueueSpec:
             if not has_exchange(topology, vhost, name)
         ]
         arguments = topology.adapt_arguments(target_queue_type(queue, type_), queue.arguments)
-        try:
-            existing = target_cluster.queue(vhost, queue.name)
-        except NotFound:
-            existing = None
+        existing = target_cluster.find_queue(vhost, queue.name)
         return cls(
             vhost,
             queue.name,

@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum
 from brokers.features.moves.shovels import QUEUE_TYPES, move_unsupported_reason
+from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, QueueOperationView
 from brokers.framework.ui.settings_base import AccessControlView
 from brokers.models import Cluster
@@ -23,17 +24,18 @@ class ToQuorumView(BulkQueueOperationView):
     title = gettext_lazy("Convert %s to the quorum queue type")
 
 
-class MoveQueueView(QueueOperationView):
-    """Move a queue to another cluster. Defaults to the first other cluster and the same virtual host."""
+class MoveView(OperationView):
+    """Base view for moves, whose form selects the destination cluster."""
 
-    kind = MoveQueue()
     confirm_label = gettext_lazy("Move")
-    title = gettext_lazy("Move %s to another cluster")
     fields_template = "moves/_fields.html"
     has_live_preview = True
 
     def clean_to_cluster(self, form: QueryDict) -> str:
-        return target_cluster_slug(self.cluster, form)
+        others = self.cluster.other_operable_clusters()
+        if not others:
+            raise ValueError(move_unsupported_reason(self.cluster))
+        return form.get("to_cluster") or others[0].slug
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         others = self.cluster.other_operable_clusters()
@@ -46,27 +48,16 @@ class MoveQueueView(QueueOperationView):
         }
 
 
-class MoveVHostView(AccessControlView):
+class MoveQueueView(MoveView, QueueOperationView):
+    """Move a queue to another cluster. Defaults to the first other cluster and the same virtual host."""
+
+    kind = MoveQueue()
+    title = gettext_lazy("Move %s to another cluster")
+
+
+class MoveVHostView(MoveView, AccessControlView):
     """Move a virtual host to another cluster, keeping its name."""
 
     kind = MoveVHost()
-    confirm_label = gettext_lazy("Move")
     title = gettext_lazy("Move the virtual host %s to another cluster")
     parent = ("settings-vhosts",)
-    fields_template = "moves/_fields.html"
-    has_live_preview = True
-    extra_context = MoveQueueView.extra_context
-
-    def clean_to_cluster(self, form: QueryDict) -> str:
-        return target_cluster_slug(self.cluster, form)
-
-
-def target_cluster_slug(cluster: Cluster, form: QueryDict) -> str:
-    """Return the slug in ``to_cluster``, or that of the first other cluster.
-
-    Raises ``ValueError`` if there is no other cluster.
-    """
-    others = cluster.other_operable_clusters()
-    if not others:
-        raise ValueError(move_unsupported_reason(cluster))
-    return form.get("to_cluster") or others[0].slug

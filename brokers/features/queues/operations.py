@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.listing import Query
@@ -78,9 +78,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DeclareQueueParameters
     ) -> Plan[DeclareQueueParameters]:
-        try:
-            cluster.queue(params.vhost, params.name)
-        except NotFound:
+        if cluster.find_queue(params.vhost, params.name) is None:
             return Plan(tuple(_declare_lines(params)), (), {}, params)
         raise RequestRejected(
             _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)

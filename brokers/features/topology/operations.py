@@ -156,6 +156,7 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
 
     name: ClassVar[str] = "declare-exchange"
     title = gettext_lazy("Declare exchange")
+    success_message = gettext_noop("Declared exchange %(name)s.")
     parameter_model = DeclareExchangeParameters
     target_template = "{name}"
 
@@ -184,15 +185,13 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
     ) -> Iterable[str]:
         return differences(params.name, _find_exchange(cluster, params), params.public_values())
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Declared exchange %s.") % (result["name"],)
-
 
 class DeleteExchange(TopologyOperation[ExchangeParameters]):
     """Deletes an exchange and its bindings."""
 
     name: ClassVar[str] = "delete-exchange"
     title = gettext_lazy("Delete exchange")
+    success_message = gettext_noop("Deleted exchange %(name)s.")
     parameter_model = ExchangeParameters
     target_template = "{name}"
     irreversible = True
@@ -230,9 +229,6 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
         self, cluster: Cluster, params: ExchangeParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         return still_exists(params.name, _find_exchange(cluster, params))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted exchange %s.") % (result["name"],)
 
 
 def _delayed_loss_warning(messages: int | None) -> str:
@@ -353,6 +349,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
 
     name: ClassVar[str] = "set-policy"
     title = gettext_lazy("Set policy")
+    success_message = gettext_noop("Saved policy %(name)s.")
     parameter_model = SetPolicyParameters
     target_template = "{name}"
 
@@ -392,9 +389,6 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
     ) -> Iterable[str]:
         stored = _find_policy(cluster.topology().policies(params.vhost), params)
         return differences(params.name, stored, params.public_values())
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Saved policy %s.") % (result["name"],)
 
 
 def _merge_policy(before: Policy | None, params: SetPolicyParameters) -> SetPolicyParameters:
@@ -493,6 +487,7 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
 
     name: ClassVar[str] = "delete-policy"
     title = gettext_lazy("Delete policy")
+    success_message = gettext_noop("Deleted policy %(name)s.")
     parameter_model = PolicyParameters
     target_template = "{name}"
     irreversible = True
@@ -524,9 +519,6 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
         self, cluster: Cluster, params: PolicyParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         return still_exists(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted policy %s.") % (result["name"],)
 
 
 MAX_BATCH_MESSAGES: Final = 2000

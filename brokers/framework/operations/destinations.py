@@ -289,13 +289,8 @@ class Destinations:
         if len(keys) > MAX_SINGLE_LOOKUPS:
             listed = {queue.key: queue for queue in self._cluster.snapshot().queues}
             return [listed[key] for key in keys if key in listed]
-        queues = []
-        for key in keys:
-            try:
-                queues.append(self._cluster.queue(*key))
-            except NotFound:  # the run reports its messages as unroutable
-                continue
-        return queues
+        # The run reports the messages for a missing queue as unroutable.
+        return [queue for key in keys if (queue := self._cluster.find_queue(*key))]
 
 
 def _remainder(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:

@@ -6,6 +6,7 @@ import json
 from argparse import ArgumentParser
 from typing import Any, Final
 
+import msgspec
 from django.core.management.base import CommandError
 from django.utils import timezone
 
@@ -114,7 +115,7 @@ class Command(ClusterCommand):
             if archive.rounded_earliest and archive.complete:
                 start, end = format_utc(archive.rounded_earliest), format_utc(archive.complete.timestamp())
                 self.stdout.write(f"  covers {start} to {end}, timeline {archive.timeline}")
-            for gap in map(Gap.from_json, archive.gaps):
+            for gap in msgspec.convert(archive.gaps, list[Gap]):
                 end = "now" if gap.rounded_end is None else format_utc(gap.rounded_end)
                 self.stdout.write(f"  gap {format_utc(gap.start)} to {end}, {gap_scope(gap)}: {gap.label}")
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, Final, Literal, Self
+from typing import Final, Literal
 
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
@@ -40,10 +40,6 @@ class Gap:
     end: float | None
     reason: Reason
     queue: Key = ALL_QUEUES
-
-    @classmethod
-    def from_json(cls, row: Mapping[str, Any]) -> Self:
-        return cls(row["start"], row["end"], row["reason"], tuple(row["queue"]))
 
     @property
     def label(self) -> str:

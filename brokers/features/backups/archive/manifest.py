@@ -10,8 +10,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
+import msgspec
 import zstandard
 
 from brokers.features.backups.archive.coverage import Gap, latest_covered
@@ -22,6 +23,7 @@ from brokers.features.backups.manifest import File
 from brokers.features.backups.parts import decompress
 from brokers.features.backups.signing import canonical_json, sign_document, verify_document
 
+Document = TypeVar("Document")
 FORMAT_VERSION: Final = 3
 PAYLOAD_KEY: Final = "content"
 MAX_FILE_BYTES: Final = 256 << 20
@@ -193,7 +195,7 @@ def read_segment(store: ArchiveStore, keys: Keys, name: str, number: int) -> Arc
     description = f"segment {number} of archive {name}"
     packed = store.read(name, segment_path(number), MAX_FILE_BYTES)
     raw = decompress(packed, description)
-    segment = verify_document(raw, keys, _parse_segment, PAYLOAD_KEY, FORMAT_VERSION, description)
+    segment = _read_document(raw, keys, ArchiveSegment, description)
     if (segment.archive, segment.number) != (name, number):
         raise BackupError(
             f"expected {description}, but the file contains segment {segment.number} of "
@@ -210,38 +212,16 @@ def write_head(store: ArchiveStore, keys: Keys, head: ArchiveHead) -> None:
 def read_head(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead:
     """Read and verify the head file, which identifies the archive's last round. Raises BackupError."""
     raw = store.read(name, HEAD_FILE, MAX_FILE_BYTES)
-    head = verify_document(raw, keys, _parse_head, PAYLOAD_KEY, FORMAT_VERSION, f"the head of archive {name}")
+    head = _read_document(raw, keys, ArchiveHead, f"the head of archive {name}")
     if head.archive != name:
         raise BackupError(f"the head in {name} belongs to archive {head.archive!r:.100}")
     return head
 
 
-def _parse_head(content: Mapping[str, Any]) -> ArchiveHead:
-    if content["format"] < FORMAT_VERSION:
-        raise ValueError(f"format {content['format']} is no longer supported; start a new archive")
-    return ArchiveHead(**{**content, "gaps": tuple(map(Gap.from_json, content["gaps"]))})
+def _read_document(raw: bytes, keys: Keys, document_type: type[Document], description: str) -> Document:
+    def parse(content: Mapping[str, Any]) -> Document:
+        if content["format"] < FORMAT_VERSION:
+            raise ValueError(f"format {content['format']} is no longer supported; start a new archive")
+        return msgspec.convert(content, document_type)
 
-
-def _parse_segment(content: Mapping[str, Any]) -> ArchiveSegment:
-    rounds = tuple(_parse_round(row) for row in content["rounds"])
-    parsed = {"carry": File(**content["carry"]), "head": _parse_head(content["head"]), "rounds": rounds}
-    return ArchiveSegment(**{**content, **parsed})
-
-
-def _parse_round(row: Mapping[str, Any]) -> Round:
-    return Round(
-        **{
-            **row,
-            "frames": tuple(Frame(**frame) for frame in row["frames"]),
-            "behind": tuple(row["behind"]),
-            "gone": tuple(row["gone"]),
-            "begun": tuple(TrackStart(**begun) for begun in row["begun"]),
-            "bases": tuple(map(parse_base, row["bases"])),
-            "definitions": None if row["definitions"] is None else File(**row["definitions"]),
-        }
-    )
-
-
-def parse_base(row: Mapping[str, Any]) -> BaseSnapshot:
-    """Parse a base snapshot from its JSON form."""
-    return BaseSnapshot(**{**row, "listing": None if row["listing"] is None else File(**row["listing"])})
+    return verify_document(raw, keys, parse, PAYLOAD_KEY, FORMAT_VERSION, description)

@@ -6,8 +6,10 @@ import json
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Final, Self
+
+import msgspec
 
 from brokers.features.backups.archive.chunks import merge_chunks
 from brokers.features.backups.archive.coverage import Gap, Key, Reason, advance
@@ -244,8 +246,8 @@ def read_carried_tracks(store: ArchiveStore, keys: Keys, segment: ArchiveSegment
     """Return the state of all archived queues at the start of a manifest segment. Raises BackupError."""
     raw = get_file(store, keys, segment.archive, segment.carry, encrypted=segment.encrypted)
     try:
-        return Tracks.from_json(json.loads(raw))
-    except (ValueError, KeyError, TypeError) as error:
+        return msgspec.convert(json.loads(raw), Tracks, str_keys=True)
+    except ValueError as error:
         raise BackupError(
             f"cannot parse {segment.carry.path} of archive {segment.archive}: {error}"
         ) from error
@@ -262,7 +264,7 @@ def apply_round(tracks: Tracks, round_: Round) -> None:
 def _new_segment(
     store: ArchiveStore, keys: Keys, cluster: tuple[str, str], head: ArchiveHead, tracks: Tracks
 ) -> ArchiveSegment:
-    raw = json.dumps(tracks.as_json()).encode()
+    raw = json.dumps(asdict(tracks)).encode()
     carry = put_file(store, keys, head.archive, f"carry/{head.segment:08}.json.zst", raw)
     return ArchiveSegment(
         head.archive, *cluster, keys.encrypting is not None, head.segment, head.chain, carry, head

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
-from brokers.features.backups.archive.manifest import BaseSnapshot, Round, TrackStart, parse_base
+from brokers.features.backups.archive.manifest import BaseSnapshot, Round, TrackStart
 from brokers.features.backups.manifest import File
 
 
@@ -74,17 +74,3 @@ class Tracks:
         if round_.definitions is not None:
             self.definitions = round_.definitions
         self.behind = round_.behind
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the JSON form that is stored at the start of each manifest segment."""
-        return asdict(self)
-
-    @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Self:
-        """Parse the output of ``as_json``. Raises KeyError, TypeError or ValueError if malformed."""
-        queues = {
-            int(group): Track(**{**row, "base": row["base"] and parse_base(row["base"])})
-            for group, row in data["queues"].items()
-        }
-        definitions = None if data["definitions"] is None else File(**data["definitions"])
-        return cls(queues, definitions, tuple(data["behind"]))

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+import msgspec
 from django import forms
 from django.contrib import messages
 from django.http import HttpRequest, HttpResponse, QueryDict
@@ -72,7 +73,7 @@ class BackupsPage(Page):
             .order_by("-verified")
             .first(),
             "archive": archive,
-            "archive_gaps": [Gap.from_json(row) for row in reversed(archive.gaps)] if archive else [],
+            "archive_gaps": msgspec.convert(archive.gaps[::-1], list[Gap]) if archive else [],
             "archive_lag": lag,
             "archive_late": lag is not None and lag > ARCHIVE_LAG_WARNING_S,
         }

@@ -352,10 +352,7 @@ class QueueConversion:
         return sum(client.count(name)[0] for name in (self.name, self.temporary_name) if self.find(name))
 
     def find(self, name: str) -> Queue | None:
-        try:
-            return self._cluster.queue(self._vhost, name)
-        except NotFound:
-            return None
+        return self._cluster.find_queue(self._vhost, name)
 
     def prepare(self, policies: Iterable[Policy]) -> None:
         """Declare the temporary queue and exchange. Raises ``RequestRejected`` for unsupported arguments."""

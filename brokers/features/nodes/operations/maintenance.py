@@ -140,6 +140,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
 
     name: ClassVar[str] = "undrain"
     title = gettext_lazy("Return to service")
+    success_message = gettext_noop("Returned %(node)s to service. It can lead queues again.")
     access = WRITES_CLUSTER
     required_capability = "drain"
     parameter_model = NodeParameters
@@ -170,9 +171,6 @@ class ReturnNodeToService(OperationType[NodeParameters]):
     ) -> Iterable[str]:
         if cluster.node_control().drain_status(params.node).draining:
             yield _("%s is still in maintenance mode.") % params.node
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return str(_("Returned %s to service. It can lead queues again.") % result["node"])
 
 
 def _drain_refusal(snapshot: ClusterUpdate, node: Node) -> str:
@@ -301,6 +299,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
 
     name: ClassVar[str] = "restart"
     title = gettext_lazy("Restart")
+    success_message = gettext_noop("Restarted %(node)s.")
     access = WRITES_CLUSTER
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
@@ -361,9 +360,6 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
             yield _("%s is not running.") % params.node
         elif node.pid == params.pid:
             yield _("Process %(pid)s of %(node)s is still running.") % dict(params)
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return str(_("Restarted %s.") % result["node"])
 
 
 def _restart_lines(snapshot: ClusterUpdate, node: Node) -> Iterator[str]:

@@ -25,7 +25,7 @@ from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.readback import differences
 from brokers.utils.installation import format_upgrade_command, is_container
 from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy
+from brokers.utils.translatable import gettext_lazy, gettext_noop
 
 POLL_INTERVAL_S: Final = 2.0
 """The interval is long because the operation mostly waits for the operator."""
@@ -54,6 +54,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
 
     name: ClassVar[str] = "upgrade"
     title = gettext_lazy("Upgrade")
+    success_message = gettext_noop("All machines run %(version)s.")
     access = WRITES_CLUSTER
     required_capability = "restart_node"
     parameter_model = UpgradeParameters
@@ -130,9 +131,6 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
             _return_machine_to_service(
                 cluster.node_control(), _with_current_nodes(machine, cluster.snapshot())
             )
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("All machines run %s.") % result["version"]
 
 
 def machines_by_version(nodes: Iterable[Node]) -> dict[str, list[str]]:
