@@ -74,6 +74,8 @@ def delete_expired_records() -> None:
     before = timezone.now() - retention_period("events")
     logger.info("deleted %d old events", Event.objects.filter(started__lt=before).delete()[0])
     alerts = Alert.objects.filter(resolved__lt=before).delete()[1].get("monitoring.Alert", 0)
-    logger.info("deleted %d old alerts and %d old notifications", alerts, sender.delete_old(before))
+    logger.info(
+        "deleted %d old alerts and %d old notifications", alerts, sender.delete_old_notifications(before)
+    )
     # Last, because the backup store may be unreachable.
     logger.info("deleted %d old uploads", uploads.delete_expired())

@@ -99,7 +99,7 @@ MIDDLEWARE = [
     "mqconsole.ui.assets.StaticFilesMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.locale.LocaleMiddleware",
-    "mqconsole.ui.context.ZoneMiddleware",
+    "mqconsole.ui.context.TimeZoneMiddleware",
     "mqconsole.proxied_requests.HostMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",

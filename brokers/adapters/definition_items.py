@@ -41,7 +41,7 @@ def unsupported_setting(name: str) -> str:
     return _("this cluster does not support the setting %s") % name
 
 
-def policies_in(items: Iterable[Item]) -> list[Policy]:
+def extract_policies(items: Iterable[Item]) -> list[Policy]:
     return [policy for item in items if (policy := item.policy)]
 
 

@@ -43,11 +43,11 @@ __all__ = [
 ]
 
 
-def headers_in(blocks: Iterable[MessageBlock]) -> Iterator[bytes]:
+def iter_content_headers(blocks: Iterable[MessageBlock]) -> Iterator[bytes]:
     """Yield the AMQP content header of each message in ``blocks``, the encoded message batches of a backup."""
     return (header for block in blocks for _route, header, _body in split_messages(block.ends, block.data))
 
 
-def priorities_in(blocks: Iterable[MessageBlock]) -> frozenset[int | None]:
+def collect_priorities(blocks: Iterable[MessageBlock]) -> frozenset[int | None]:
     """Return the distinct values of the ``priority`` property in the encoded message batches ``blocks``."""
-    return frozenset(decode_properties(header).priority for header in headers_in(blocks))
+    return frozenset(decode_properties(header).priority for header in iter_content_headers(blocks))

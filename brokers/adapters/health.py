@@ -12,7 +12,7 @@ UNKNOWN: Final = "unknown"
 """The state of a shovel that is defined, but whose status the console cannot read."""
 NOT_RUNNING: Final = "not-running"
 """The state of a shovel that is defined, but for which no node reports a status."""
-_FORWARDING: Final = ("running", "flow")
+_WORKING_LINK_STATES: Final = ("running", "flow")
 """The states of a working shovel or federation link. Flow control slows it down, but does not stop it."""
 
 
@@ -45,7 +45,7 @@ class Link:
     @property
     def is_down(self) -> bool:
         """True if the shovel or federation link is known not to forward messages."""
-        return self.state not in (*_FORWARDING, UNKNOWN)
+        return self.state not in (*_WORKING_LINK_STATES, UNKNOWN)
 
     @property
     def label(self) -> str:

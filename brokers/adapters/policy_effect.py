@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.policy_matching import PolicyMatcher
-from brokers.adapters.queue_behavior import behavior_of, strictest
+from brokers.adapters.queue_behavior import behavior_of, strictest_behavior
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.core.queue.settings import Overflow, QueueSettings
 
@@ -42,7 +42,9 @@ def predict_losses(
     losses = []
     for queue in queues:
         old = behavior_of(queue, matcher.definition(queue, before))
-        new = strictest([behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)])
+        new = strictest_behavior(
+            [behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)]
+        )
         if loss := _predict_loss(queue, old.settings, new.settings):
             losses.append(loss)
     return losses

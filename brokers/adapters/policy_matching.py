@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 
-from brokers.adapters.queue_behavior import as_model
+from brokers.adapters.queue_behavior import to_engine_policy
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.control.definition_rows import Policy
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds, merge_definitions
@@ -21,7 +21,7 @@ class PolicyMatcher:
 
     def applies(self, policy: Policy, queue: Queue) -> bool | None:
         """Return whether ``policy`` matches ``queue`` regardless of other policies, or None if that is unknown."""
-        return policy.vhost == queue.vhost and as_model(policy).applies_to(
+        return policy.vhost == queue.vhost and to_engine_policy(policy).applies_to(
             queue.name, *apply_to_kinds(queue.type)
         )
 
@@ -30,7 +30,7 @@ class PolicyMatcher:
         matching = (
             policy for policy in policies if policy.operator == operator and self.applies(policy, queue)
         )
-        return min(matching, key=lambda policy: as_model(policy).precedence, default=None)
+        return min(matching, key=lambda policy: to_engine_policy(policy).precedence, default=None)
 
     def possible_policies(
         self, queue: Queue, policies: Sequence[Policy], *, operator: bool

@@ -67,18 +67,18 @@ def behavior_of(queue: Queue, definition: Mapping[str, object]) -> QueueBehavior
     )
 
 
-def strictest(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:
+def strictest_behavior(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:
     """Merge one queue's possible settings into the worst case: the lowest limits and the lossiest overflow."""
     options = [behavior.settings for behavior in behaviors]
     overflows = [option.overflow for option in options if option.is_bounded] or [options[0].overflow]
     exchanges = [option.dead_letter_exchange for option in options]
     combined = replace(
         options[0],
-        ttl=lowest(option.ttl for option in options),
-        expires=lowest(option.expires for option in options),
-        max_length=lowest(option.max_length for option in options),
-        max_bytes=lowest(option.max_bytes for option in options),
-        delivery_limit=lowest(option.delivery_limit for option in options),
+        ttl=lowest_limit(option.ttl for option in options),
+        expires=lowest_limit(option.expires for option in options),
+        max_length=lowest_limit(option.max_length for option in options),
+        max_bytes=lowest_limit(option.max_bytes for option in options),
+        delivery_limit=lowest_limit(option.delivery_limit for option in options),
         retention=min(option.retention for option in options),
         retention_bytes=min(option.retention_bytes for option in options),
         overflow=Overflow.DROP_HEAD if Overflow.DROP_HEAD in overflows else overflows[0],
@@ -88,11 +88,11 @@ def strictest(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:
     return QueueBehavior(combined, behaviors[0].priorities, is_explicit)
 
 
-def lowest(limits: Iterable[int | None]) -> int | None:
+def lowest_limit(limits: Iterable[int | None]) -> int | None:
     """Return the lowest of ``limits``, where None means unlimited."""
     return min((limit for limit in limits if limit is not None), default=None)
 
 
-def as_model(policy: Policy) -> model.Policy:
+def to_engine_policy(policy: Policy) -> model.Policy:
     """Convert a policy to the embedded broker's ``Policy`` class, which can be matched against queue names."""
     return model.Policy(policy.name, policy.pattern, policy.apply_to, policy.priority, policy.definition)

@@ -26,7 +26,7 @@ OPERATE: Final = "brokers.operate_cluster"
 """The permission to change queues, messages, topology and nodes."""
 MANAGE: Final = "accounts.change_user"
 """The permission to manage users, credentials and the console's settings. It cannot be limited to some queues."""
-UNDECLARED: Final = gettext_lazy(
+UNDECLARED_ACCESS_MESSAGE: Final = gettext_lazy(
     "This action declares no permissions, so it is denied. Report this as a bug."
 )
 
@@ -151,7 +151,7 @@ def authorize(principal: Principal | None, cluster: str, requirements: Iterable[
     """
     required = list(requirements)
     if not required:
-        raise AccessDenied(UNDECLARED)
+        raise AccessDenied(UNDECLARED_ACCESS_MESSAGE)
     if principal is None:
         return
     scopes: dict[tuple[str, str], Scope] = {}

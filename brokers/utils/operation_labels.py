@@ -30,15 +30,15 @@ def format_target(target: str) -> str:
     return COUNT_FORMATTERS[noun](int(digits)) if noun in COUNT_FORMATTERS and digits.isdecimal() else target
 
 
-class _Titled(Protocol):
+class _HasTitle(Protocol):
     @property
     def title(self) -> str | Promise: ...
 
 
-_operation_types: Mapping[str, _Titled] = {}
+_operation_types: Mapping[str, _HasTitle] = {}
 
 
-def register_operation_types(types: Mapping[str, _Titled]) -> None:
+def register_operation_types(types: Mapping[str, _HasTitle]) -> None:
     """Use ``types`` to look up titles. The operation framework calls this at startup."""
     global _operation_types
     _operation_types = types

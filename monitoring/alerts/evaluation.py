@@ -22,7 +22,7 @@ from brokers.models import Cluster
 from brokers.utils import leases
 from monitoring import heartbeats
 from monitoring.alerts import metrics, writer
-from monitoring.alerts.rules.condition import onset_of
+from monitoring.alerts.rules.condition import find_trend_start
 from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot, OpenAlerts, evaluate
 from monitoring.alerts.schedule import check_period_s
 from monitoring.models import Alert, AlertChange, Rule
@@ -36,7 +36,7 @@ MIN_DOWNTIME_GAP: Final = timedelta(seconds=60)
 """A gap of this length between evaluations means that the console was not running."""
 POINTS_PER_WINDOW: Final = 60
 """The number of samples read from a rule's time window, and how often the rule is evaluated per window."""
-ONSET_WINDOWS: Final = 30
+TREND_START_SEARCH_WINDOWS: Final = 30
 """Search range for the time at which a metric began to change, in multiples of the rule's window."""
 ONSET_POINTS_PER_WINDOW: Final = 8
 
@@ -71,7 +71,7 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
     findings = {
         cluster.pk: _evaluate_cluster(cluster, rules, snapshots[cluster.pk], period_s) for cluster in clusters
     }
-    home_cluster = metrics.home_cluster_of(clusters)
+    home_cluster = metrics.find_task_broker_cluster(clusters)
     with transaction.atomic():
         heartbeat = heartbeats.lock_row(heartbeats.EVALUATION)
         latest_plausible = now + timedelta(seconds=time.monotonic() - started) + leases.MAX_CLOCK_SKEW
@@ -121,7 +121,7 @@ def _evaluate_cluster(
                 lambda window_rule, names: _read_window(cluster, window_rule, names, snapshot.at),
             )
             if rule.kind == Rule.Kind.RATE:
-                findings[rule.pk] = _with_onsets(
+                findings[rule.pk] = _with_trend_start_times(
                     cluster, rule, findings[rule.pk], open_alerts.get(rule.pk, OpenAlerts()), snapshot.at
                 )
         except (ValueError, ArithmeticError, KeyError):
@@ -129,7 +129,7 @@ def _evaluate_cluster(
     return findings
 
 
-def _with_onsets(
+def _with_trend_start_times(
     cluster: Cluster, rule: Rule, findings: list[Finding], open_alerts: OpenAlerts, at: float
 ) -> list[Finding]:
     """Add the time at which the metric began to change to each rule result that will create an alert."""
@@ -139,10 +139,13 @@ def _with_onsets(
     }
     if not names:
         return findings
-    start, step = at - ONSET_WINDOWS * rule.window, max(1.0, rule.window / ONSET_POINTS_PER_WINDOW)
+    start, step = (
+        at - TREND_START_SEARCH_WINDOWS * rule.window,
+        max(1.0, rule.window / ONSET_POINTS_PER_WINDOW),
+    )
     series = store.window(cluster.pk, rule.subject_kind, [rule.metric], start, at + step, step, names=names)
     onsets = {
-        name: onset_of(rule, points[rule.metric], at)
+        name: find_trend_start(rule, points[rule.metric], at)
         for name, points in series.items()
         if rule.metric in points
     }

@@ -57,7 +57,7 @@ def read_snapshots(
         else:
             snapshots[cluster.pk] = snapshot
     snapshots |= _poll_clusters(missing, at)
-    home = home_cluster_of(cluster_list)
+    home = find_task_broker_cluster(cluster_list)
     if home is not None:
         snapshot = snapshots[home.pk]
         snapshots[home.pk] = replace(snapshot, values={**snapshot.values, "console": service_metrics(now)})
@@ -72,7 +72,7 @@ def group_by_kind(by_subject: Mapping[Subject, dict[str, float]]) -> MetricsByKi
     return values
 
 
-def home_cluster_of(clusters: Iterable[Cluster]) -> Cluster | None:
+def find_task_broker_cluster(clusters: Iterable[Cluster]) -> Cluster | None:
     """Return the cluster that carries the console's tasks: the embedded one, or else the first.
 
     Alerts about the console's services belong to this cluster.

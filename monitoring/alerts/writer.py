@@ -86,7 +86,7 @@ class AlertWriter:
         for entry in sorted(stale, key=lambda entry: entry[0].changed)[:MAX_EFFECT_REFRESHES]:
             self._set_value(*entry)
         for alert in self._outdated_texts:
-            self._set_changed(alert, text=descriptions.stored_text(alert))
+            self._set_changed_fields(alert, text=descriptions.stored_text(alert))
         self._assign_causes()
         self._record_firings()
         self._save()
@@ -159,7 +159,7 @@ class AlertWriter:
             self._stale_effects.append((alert, finding))
 
     def _set_value(self, alert: Alert, finding: Finding) -> None:
-        self._set_changed(alert, value=finding.value, backlog=finding.backlog)
+        self._set_changed_fields(alert, value=finding.value, backlog=finding.backlog)
         self._outdated_texts.append(alert)
 
     def _track_affected(self, alert: Alert, rule: Rule, finding: Finding) -> None:
@@ -173,7 +173,7 @@ class AlertWriter:
             self._set(alert, state=Alert.State.FIRING, fired_value=finding.value)
             self._set(alert, acknowledged=None, acknowledged_by=None, note="")
 
-    def _set_changed(self, alert: Alert, **fields: Any) -> None:
+    def _set_changed_fields(self, alert: Alert, **fields: Any) -> None:
         """Set only the fields that differ, so that ``_group_updates`` can batch many alerts."""
         if changed := {name: value for name, value in fields.items() if getattr(alert, name) != value}:
             self._set(alert, **changed)
@@ -200,7 +200,7 @@ class AlertWriter:
             self._deleted_pks.append(alert.pk)
             return
         self._set(alert, state=Alert.State.RESOLVED, resolved=self._now)
-        self._set_changed(alert, text=descriptions.stored_text(alert), backlog=None)
+        self._set_changed_fields(alert, text=descriptions.stored_text(alert), backlog=None)
         text = f"Resolved: {alert.text}" if not reason else f"Resolved ({reason}): {alert.text}"
         self._record_change(alert, text)
         self._recently_resolved.append(alert)

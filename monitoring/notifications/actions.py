@@ -21,7 +21,7 @@ def save_channel(channel: Channel) -> None:
         action = "channels.added" if channel.pk is None else "channels.changed"
         channel.save()
         if channel.enabled:
-            sender.retry_waiting(channel)
+            sender.retry_waiting_notifications(channel)
             transaction.on_commit(outbox.wake_sender)
         _audit(action, channel)
 
@@ -38,7 +38,7 @@ def set_channel_enabled(channel: Channel, *, enabled: bool) -> None:
     with transaction.atomic():
         channel.enabled = enabled
         channel.save(update_fields=["enabled"])
-        dropped = 0 if enabled else sender.drop_waiting(channel)
+        dropped = 0 if enabled else sender.drop_waiting_notifications(channel)
         _audit("channels.enabled" if enabled else "channels.disabled", channel, dropped=dropped)
 
 

@@ -75,10 +75,10 @@ def compose(key: uuid.UUID, payloads: Sequence[Payload], language: str, zone: st
         }
         text = render_to_string("notifications/message.txt", context).strip() + "\n"
         html = render_to_string("notifications/message.html", context)
-    return AlertMessage(key, tuple(payloads), subject, text, html, tone_of(payloads))
+    return AlertMessage(key, tuple(payloads), subject, text, html, highest_severity(payloads))
 
 
-def tone_of(payloads: Sequence[Payload]) -> str:
+def highest_severity(payloads: Sequence[Payload]) -> str:
     """Return the highest severity of the firing alerts, or else "resolved" or "info"."""
     firing = [item for item in payloads if item["event"] in (payload.FIRING, payload.ESCALATED)]
     if firing:
@@ -126,7 +126,12 @@ def _heading(item: Payload) -> str:
 def _entry(item: Payload) -> dict[str, Any]:
     """Return the template context for one alert."""
     alert = item["alert"]
-    entry = {"heading": _heading(item), "text": item["text"], "tone": tone_of([item]), "event": item["event"]}
+    entry = {
+        "heading": _heading(item),
+        "text": item["text"],
+        "tone": highest_severity([item]),
+        "event": item["event"],
+    }
     if not alert:
         return {**entry, "fields": [(_("Time"), _format_time(item["at"]))], "notes": []}
     subject = alert["subject"]

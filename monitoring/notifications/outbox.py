@@ -45,7 +45,7 @@ def enqueue(changes: Iterable[AlertChange]) -> int:
             notifications += _resolved_notifications(change, routes)
             processed.append(change)
     AlertChange.objects.filter(pk__in=[change.pk for change in processed]).update(notified=True)
-    count = insert_new(notifications)
+    count = insert_new_notifications(notifications)
     if count:
         transaction.on_commit(wake_sender)
     return count
@@ -107,7 +107,7 @@ def enabled_routes() -> list[Route]:
     return list(Route.objects.filter(enabled=True, channel__enabled=True).select_related("channel"))
 
 
-def insert_new(notifications: Sequence[Notification]) -> int:
+def insert_new_notifications(notifications: Sequence[Notification]) -> int:
     """Insert the notifications that are not in the outbox yet, and return their number."""
     existing = set(
         Notification.objects.filter(change__in=[item.change_id for item in notifications]).values_list(
@@ -122,7 +122,7 @@ def insert_new(notifications: Sequence[Notification]) -> int:
     return len(new)
 
 
-def escalate_due(now: datetime | None = None) -> int:
+def enqueue_due_escalations(now: datetime | None = None) -> int:
     """Enqueue the escalations that are due and return their number. This is idempotent.
 
     The delay counts from the alert's firing notification. Escalation is postponed while an alert is silenced
@@ -151,7 +151,7 @@ def escalate_due(now: datetime | None = None) -> int:
         for pk in _escalation_channels(change, routes, now)
     ]
     with transaction.atomic():
-        return insert_new(notifications)
+        return insert_new_notifications(notifications)
 
 
 def _escalation_channels(change: AlertChange, routes: list[Route], now: datetime) -> dict[int, None]:

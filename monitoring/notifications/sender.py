@@ -24,7 +24,7 @@ from brokers.utils import leases
 from monitoring.models import Alert, Channel, Delivery, Notification
 from monitoring.notifications import rate_limits
 from monitoring.notifications.message import AlertMessage, DeliveryError, compose
-from monitoring.notifications.outbox import escalate_due
+from monitoring.notifications.outbox import enqueue_due_escalations
 from monitoring.notifications.transports import TRANSPORTS
 from monitoring.signals import notify_feed_changed
 
@@ -51,7 +51,7 @@ def deliver_due(limit: int = 200) -> int:
     started = time.monotonic()
     _reset_future_times()
     _drop_for_disabled_channels()
-    escalate_due()
+    enqueue_due_escalations()
     _fail_expired()
     delivered = 0
     for channel in _due_channels():
@@ -75,12 +75,12 @@ def send_now(notification: Notification) -> Delivery | None:
     return notification.deliveries.first()
 
 
-def drop_waiting(channel: Channel) -> int:
+def drop_waiting_notifications(channel: Channel) -> int:
     """Drop the waiting notifications of a disabled channel and return their number."""
     return Notification.objects.filter(channel=channel, state=State.WAITING).update(state=State.DROPPED)
 
 
-def retry_waiting(channel: Channel) -> int:
+def retry_waiting_notifications(channel: Channel) -> int:
     """Make the channel's waiting notifications due now and return their number."""
     return Notification.objects.filter(channel=channel, state=State.WAITING).update(due=timezone.now())
 
@@ -108,7 +108,7 @@ def retry_now(queryset: QuerySet[Notification]) -> int:
     )
 
 
-def delete_old(before: datetime) -> int:
+def delete_old_notifications(before: datetime) -> int:
     """Delete finished notifications created before ``before`` and return their number."""
     final_states = (State.DELIVERED, State.FAILED, State.DROPPED)
     old = Notification.objects.filter(state__in=final_states, created__lt=before)
@@ -270,7 +270,7 @@ def _record_attempt(
         if failure is None:
             leased.update(state=State.DELIVERED, delivered=now, lease="", leased_until=None)
             if Channel.objects.filter(pk=channel.pk, failing_since__isnull=False).update(failing_since=None):
-                retry_waiting(channel)  # The channel has recovered, so skip the backoff.
+                retry_waiting_notifications(channel)  # The channel has recovered, so skip the backoff.
         else:
             attempts = max(row.attempts for row in rows)
             delay_s = rate_limits.retry_delay_s(

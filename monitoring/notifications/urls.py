@@ -11,7 +11,7 @@ urlpatterns = [
     path("settings/channels/of/<int:pk>/", channels.ChannelFormView.as_view(), name="channel"),
     path("settings/channels/of/<int:pk>/test/", channels.ChannelTestView.as_view(), name="channel-test"),
     path(
-        "settings/channels/of/<int:pk>/toggle/", channels.ChannelSwitchView.as_view(), name="channel-toggle"
+        "settings/channels/of/<int:pk>/toggle/", channels.ToggleChannelView.as_view(), name="channel-toggle"
     ),
     path(
         "settings/channels/of/<int:pk>/delete/", channels.ChannelDeleteView.as_view(), name="channel-delete"

@@ -16,7 +16,7 @@ BUCKET_WIDTHS_S: Final = (
 """The available intervals between chart points. Each is a multiple of the storage resolution used for it."""
 
 
-def width_for(span_s: float, max_buckets: int) -> int:
+def choose_bucket_width_s(span_s: float, max_buckets: int) -> int:
     """Return the shortest interval, in seconds, that divides ``span_s`` into at most ``max_buckets`` parts."""
     return next((width for width in BUCKET_WIDTHS_S if span_s <= width * max_buckets), BUCKET_WIDTHS_S[-1])
 

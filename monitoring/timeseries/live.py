@@ -21,7 +21,7 @@ SUMMED_METRICS: Final = (
     "dead_letter_rate", "expire_rate", "drop_rate", "consumers", "replicas_missing",
 )  # fmt: skip
 """Queue metrics whose cluster value is the sum over all queues."""
-MAXIMUM_METRICS: Final = ("oldest_age", "replica_lag", "replica_lag_bytes", "replica_lag_seconds")
+METRICS_AGGREGATED_BY_MAX: Final = ("oldest_age", "replica_lag", "replica_lag_bytes", "replica_lag_seconds")
 """Queue metrics whose cluster value is the maximum over all queues."""
 TRAFFIC_CONTROL_METRICS: Final = ("paused_indefinitely", "breaker_open", "delivery_rate_limit")
 """Queue metrics that exist only while the queue is paused, has a circuit breaker or has a rate limit."""
@@ -230,7 +230,7 @@ def aggregate_queues(known_values: Callable[[str], Sequence[float]], count: int)
             metrics[name] = float(sum(values))
     has_replicas = bool(known_values("replicas_missing"))
     is_empty = has_statistics and not metrics["ready"]
-    for name in MAXIMUM_METRICS:
+    for name in METRICS_AGGREGATED_BY_MAX:
         values = known_values(name)
         if values or (is_empty if name == "oldest_age" else not has_replicas):
             metrics[name] = max(values, default=0.0)

@@ -18,7 +18,7 @@ from monitoring import heartbeats
 from monitoring.models.series import Block, Collection, LatestValues, Series
 from monitoring.timeseries import latest as latest_codec
 from monitoring.timeseries.block import Grid, decode
-from monitoring.timeseries.buckets import Buckets, Points, fill, width_for
+from monitoring.timeseries.buckets import Buckets, Points, choose_bucket_width_s, fill
 from monitoring.timeseries.live import CLUSTER
 from monitoring.timeseries.subject import Subject, subject_of_queue
 from monitoring.timeseries.tiers import TIERS, Tier, tier_index_for
@@ -29,7 +29,7 @@ SPARSE_KINDS: Final = ("node", "queue", "console")
 """Subject kinds that are written only on change. The cluster's own series is written every second."""
 
 
-class Latest(NamedTuple):
+class LatestMetrics(NamedTuple):
     """The latest values: subject name -> metric -> value. ``at`` is their time, or 0 if there are none."""
 
     at: float
@@ -46,7 +46,7 @@ class TierRange(NamedTuple):
     high: int
 
 
-def latest(cluster_id: int, kind: str, metrics: Iterable[str] | None = None) -> Latest:
+def latest(cluster_id: int, kind: str, metrics: Iterable[str] | None = None) -> LatestMetrics:
     """Return the latest values of all subjects of ``kind`` in a cluster.
 
     They are at most a second old while a collector runs; otherwise check ``at``. The values of console
@@ -54,12 +54,14 @@ def latest(cluster_id: int, kind: str, metrics: Iterable[str] | None = None) -> 
     """
     if kind == "console":
         now = time.time()
-        return Latest(now, {name: {"heartbeat_age": age_s} for name, age_s in heartbeats.ages(now).items()})
+        return LatestMetrics(
+            now, {name: {"heartbeat_age": age_s} for name, age_s in heartbeats.ages(now).items()}
+        )
     row = LatestValues.objects.filter(cluster_id=cluster_id, kind=kind).first()
     if row is None:
-        return Latest(0.0, {})
+        return LatestMetrics(0.0, {})
     metric_names = None if metrics is None else frozenset(metrics)
-    return Latest(
+    return LatestMetrics(
         row.at,
         latest_codec.resolve_ages(latest_codec.unpack(row.names, row.data, metric_names), row.at),
         row.affected,
@@ -79,7 +81,7 @@ def read(
     Timestamps are aligned to the bucket width, so the first one can precede ``start``.
     """
     metric_names = list(metrics)
-    width = width_for(end - start, max_points)
+    width = choose_bucket_width_s(end - start, max_points)
     bucket_range = _BucketRange(cluster_id, start, end, width)
     series = Series.objects.filter(cluster_id=cluster_id, kind=subject.kind, name=subject.name).first()
     current = latest(cluster_id, subject.kind, metric_names)
@@ -117,7 +119,7 @@ def window(
     them.
     """
     metric_names = list(metrics)
-    width = width_for(max(1.0, step), 1)
+    width = choose_bucket_width_s(max(1.0, step), 1)
     bucket_range = _BucketRange(cluster_id, start, end, width)
     current = latest(cluster_id, kind, metric_names)
     rows = Series.objects.filter(cluster_id=cluster_id, kind=kind).values_list("pk", "name", "created")
@@ -245,7 +247,7 @@ class _BucketRange:
         )
         return buckets.as_flags()
 
-    def latest_sample(self, current: Latest, value: float | None) -> tuple[float, float] | None:
+    def latest_sample(self, current: LatestMetrics, value: float | None) -> tuple[float, float] | None:
         """Return the latest value and its time if that is within the range, otherwise None."""
         if value is None or not self.start <= current.at < self.end:
             return None

@@ -11,7 +11,7 @@ from django.urls import URLPattern, URLResolver
 from django.utils.deprecation import MiddlewareMixin
 
 from brokers.framework.ui.base import ClusterView
-from brokers.utils.authorization import UNDECLARED, AccessDenied
+from brokers.utils.authorization import UNDECLARED_ACCESS_MESSAGE, AccessDenied
 
 Route = TypeVar("Route", URLPattern, URLResolver)
 
@@ -47,4 +47,4 @@ class DeclaredAccessMiddleware(MiddlewareMixin):
         # The admin site wraps all its views in one permission check.
         is_in_admin = request.resolver_match is not None and "admin" in request.resolver_match.app_names
         if not is_in_admin and not declares_access(view):
-            raise AccessDenied(UNDECLARED)
+            raise AccessDenied(UNDECLARED_ACCESS_MESSAGE)

@@ -28,7 +28,7 @@ from mqconsole.accounts.models import ProviderGrant, User
 logger = logging.getLogger(__name__)
 
 PROVIDER_ID: Final = "sso"
-LEASE: Final = timedelta(seconds=60)
+LEASE_DURATION: Final = timedelta(seconds=60)
 """Time for which one check blocks other checks of the user. Providers reject concurrent uses of a refresh token."""
 EXPIRY_MARGIN_S: Final = 10
 """An access token counts as expired this much earlier, so that its expiry is not mistaken for a rejection."""
@@ -43,7 +43,7 @@ class CheckFailed(Exception):
     """The identity provider was unreachable or gave no conclusive answer."""
 
 
-def roles_in(claims: Mapping[str, Any]) -> list[Group]:
+def roles_from_claims(claims: Mapping[str, Any]) -> list[Group]:
     """Return the roles that ``MQ_OIDC_ROLES`` gives for the values of the claim ``MQ_OIDC_CLAIM``."""
     claim = claims.get(settings.MQ_OIDC_CLAIM) or []
     values = {str(value) for value in claim} if isinstance(claim, list | dict) else {str(claim)}
@@ -85,7 +85,7 @@ def revalidate(user: User, *, not_before: datetime | None = None) -> bool:
     oldest = now - timedelta(seconds=settings.MQ_OIDC_CHECK_PERIOD)
     if grant.confirmed is not None and not max(oldest, not_before or oldest) <= grant.checked <= now:
         is_free = Q(leased_until=None) | Q(leased_until__lt=now)
-        lease = now + LEASE
+        lease = now + LEASE_DURATION
         if ProviderGrant.objects.filter(is_free, user=user, checked=grant.checked).update(leased_until=lease):
             _check(user, lease)
         grant.refresh_from_db(fields=["confirmed", "checked"])
@@ -99,7 +99,11 @@ def _check(user: User, lease: datetime) -> None:
         grant = leased.first()
         if grant is None:
             return
-        roles = _ask_broker(user, grant) if grant.broker_fingerprint else _ask_provider(grant, leased)
+        roles = (
+            _revalidate_with_broker(user, grant)
+            if grant.broker_fingerprint
+            else _revalidate_with_provider(grant, leased)
+        )
         with transaction.atomic():
             if leased.update(confirmed=timezone.now()):
                 user.groups.set(roles)
@@ -114,7 +118,7 @@ def _check(user: User, lease: datetime) -> None:
         leased.update(checked=timezone.now(), leased_until=None)
 
 
-def _ask_broker(user: User, grant: ProviderGrant) -> list[Group]:
+def _revalidate_with_broker(user: User, grant: ProviderGrant) -> list[Group]:
     login = logins.look_up(settings.MQ_HOME, user.get_username())
     if login is None:
         raise AccessWithdrawn("the broker user was deleted")
@@ -125,10 +129,10 @@ def _ask_broker(user: User, grant: ProviderGrant) -> list[Group]:
     return roles
 
 
-def _ask_provider(grant: ProviderGrant, leased: QuerySet[ProviderGrant]) -> list[Group]:
+def _revalidate_with_provider(grant: ProviderGrant, leased: QuerySet[ProviderGrant]) -> list[Group]:
     client = _ProviderClient(grant.tokens)
     try:
-        roles = roles_in(client.fetch_claims())
+        roles = roles_from_claims(client.fetch_claims())
     finally:
         # A rotated refresh token must be stored even if a later request fails.
         if client.tokens != grant.tokens:

@@ -18,8 +18,8 @@ from django.utils.translation import gettext as _
 
 from mqconsole.accounts.client_ip import client_network
 from mqconsole.accounts.models import User
-from mqconsole.accounts.revalidation import roles_in, store_grant, withdraw_access
-from mqconsole.accounts.throttle import MINUTE_S, count_this_minute
+from mqconsole.accounts.revalidation import roles_from_claims, store_grant, withdraw_access
+from mqconsole.accounts.throttle import MINUTE_S, increment_minute_counter
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ MAX_STARTS_PER_MINUTE: Final = 120
 @login_not_required
 def start_sign_in(request: HttpRequest, provider_id: str) -> Any:
     """Redirect to the identity provider."""
-    if count_this_minute(f"sso-start:{client_network(request)}") > MAX_STARTS_PER_MINUTE:
+    if increment_minute_counter(f"sso-start:{client_network(request)}") > MAX_STARTS_PER_MINUTE:
         text = _("There were too many sign-in attempts from your address. Try again in a minute.")
         return HttpResponse(text, "text/plain; charset=utf-8", 429, headers={"Retry-After": str(MINUTE_S)})
     return views.login(request, provider_id)
@@ -52,7 +52,7 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
         # OpenID Connect Core 1.0, section 5.3.2: otherwise the userinfo response must not be used.
         if data.get("id_token", {}).get("sub") != data["userinfo"]["sub"]:
             raise PermissionDenied("the ID token is missing, or its subject differs from that of userinfo")
-        roles = roles_in(claims_of(sociallogin))
+        roles = roles_from_claims(claims_of(sociallogin))
         if sociallogin.is_existing and roles:
             sociallogin.user.groups.set(roles)
             store_grant(sociallogin.user, sociallogin)
@@ -80,7 +80,7 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
     @transaction.atomic
     def save_user(self, request: HttpRequest, sociallogin: SocialLogin, form: Any = None) -> User:
         user: User = super().save_user(request, sociallogin, form)
-        user.groups.set(roles_in(claims_of(sociallogin)))
+        user.groups.set(roles_from_claims(claims_of(sociallogin)))
         store_grant(user, sociallogin)
         return user
 

@@ -146,7 +146,7 @@ class DeviceCookieMiddleware:
         return response
 
 
-def count_this_minute(name: str) -> int:
+def increment_minute_counter(name: str) -> int:
     """Count one event and return the number of events called ``name`` in this minute.
 
     The count covers all web processes if the cache is Redis.

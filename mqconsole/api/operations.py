@@ -225,7 +225,7 @@ def start_operation(
             if body.dry_run
             else runner.find_by_idempotency_key(kind, target_cluster, token.owner, idempotency_key)
         )
-    except runner.KeyReused as error:
+    except runner.IdempotencyKeyReused as error:
         raise ApiError(422, "idempotency-key-reused", str(error)) from error
     if previous is not None:
         return Status(200, _operation_detail(previous))

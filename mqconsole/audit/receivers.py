@@ -68,11 +68,11 @@ def _on_operations_changed(sender: object, pks: Iterable[int], **kwargs: Any) ->
         )
         if last is not None and last.kind == kind:
             continue
-        by, subject = _actor_or(row.created_by), f"{row.kind}: {row.target}"
+        by, subject = _request_actor_or_user(row.created_by), f"{row.kind}: {row.target}"
         append(kind, subject, by=by, cluster=row.cluster.slug, operation=row.pk, details=audited_fields(row))
 
 
-def _actor_or(user: Any) -> Actor:
+def _request_actor_or_user(user: Any) -> Actor:
     """Return the actor of the current HTTP request, or ``user`` if there is none."""
     current = current_actor()
     if current.name or user is None:
@@ -90,7 +90,9 @@ def _on_action(
     user: Any = None,
     **kwargs: Any,
 ) -> None:
-    append(kind, subject, by=_actor_or(user), cluster=cluster, operation=operation, details=details)
+    append(
+        kind, subject, by=_request_actor_or_user(user), cluster=cluster, operation=operation, details=details
+    )
 
 
 def _request_actor(request: HttpRequest | None, name: str) -> Actor:

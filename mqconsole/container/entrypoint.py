@@ -35,7 +35,7 @@ def main() -> int:
     name, *arguments = sys.argv
     command = [RABBITMQ_SERVER, *arguments] if Path(name).name == RABBITMQ_SERVER else arguments
     try:
-        command, is_detached = translate(command)
+        command, is_detached = resolve_command(command)
         if _is_server(command):
             _prepare_server(command)
             if os.getpid() == 1:
@@ -57,7 +57,7 @@ def main() -> int:
         return EXIT_NOT_EXECUTABLE
 
 
-def translate(command: list[str]) -> tuple[list[str], bool]:
+def resolve_command(command: list[str]) -> tuple[list[str], bool]:
     """Return the command to run, and whether to run it in the background. Raise ``StartRefused``."""
     program, *arguments = command or [RABBITMQ_SERVER]
     if Path(program).name != RABBITMQ_SERVER:

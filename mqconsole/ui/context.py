@@ -38,7 +38,7 @@ def layout(request: HttpRequest) -> dict[str, Any]:
     }
 
 
-class ZoneMiddleware(MiddlewareMixin):
+class TimeZoneMiddleware(MiddlewareMixin):
     """Activate the time zone that the user's cookie names."""
 
     def process_request(self, request: HttpRequest) -> None:

@@ -89,7 +89,7 @@ def alerting(
     )
     monkeypatch.setattr("monitoring.notifications.outbox.wake_sender", lambda: None)
     # With short durations, rules fire at every election. Flap detection is tested elsewhere.
-    monkeypatch.setattr("monitoring.alerts.rules.states.FLAP_COUNT", 1_000_000)
+    monkeypatch.setattr("monitoring.alerts.rules.states.FLAPPING_MIN_FIRINGS", 1_000_000)
     Rule.objects.filter(duration__gt=MAX_DURATION_S).update(duration=MAX_DURATION_S)
     Rule.objects.update(keep_firing=0)
     Rule.objects.filter(kind__in=("rate", "forecast")).update(window=WINDOW_S)

@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.features.drills import stages
 from brokers.features.drills.operations import Drill
 from brokers.features.drills.probes import Probes
-from brokers.features.drills.stages import Fault, undo
+from brokers.features.drills.stages import InjectedFault, undo
 from brokers.framework.operations.base import Job
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
@@ -166,19 +167,21 @@ def test_fault_left_by_crashed_worker_is_rolled_back(cluster_with_queue: Cluster
     login = "amq.console", cluster_with_queue.config.console_password()
     with channel_on(cluster_with_queue, "node1", login, adapter.probe_vhost) as channel:
         channel.queue_declare("mqconsole.drill.left.0", durable=True)
-    fault = Fault("node3", cluster_with_queue.pid("node3"), "pause", ("mqconsole.drill.left.0",), begun=True)
+    fault = InjectedFault(
+        "node3", cluster_with_queue.pid("node3"), "pause", ("mqconsole.drill.left.0",), begun=True
+    )
     cluster_with_queue.pause("node3")
     undo(adapter, fault)
     assert not is_stopped(cluster_with_queue.pid("node3"))
     assert [queue.name for queue in adapter.snapshot().queues] == [QUEUE]
     params = {"scope": "node", "fault": "pause", "nodes": ["node3"], "node": "node3"}
     job = Job(
-        0, Drill().load(params), {"stages": [], "fault": fault.as_json(), "nodes": 1}, was_interrupted=True
+        0, Drill().load(params), {"stages": [], "fault": asdict(fault), "nodes": 1}, was_interrupted=True
     )
     with pytest.raises(RequestRejected, match="the measurement is incomplete"):
         next(Drill().steps(adapter, job))
     # A PID that does not belong to this node must not be signaled.
-    undo(adapter, Fault("node3", os.getpid(), "pause", ()))
+    undo(adapter, InjectedFault("node3", os.getpid(), "pause", ()))
 
 
 def test_only_processes_of_this_cluster_are_signaled(cluster_with_queue: Cluster, tmp_path: Any) -> None:

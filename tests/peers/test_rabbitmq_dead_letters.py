@@ -10,7 +10,7 @@ from brokers.adapters.errors import ClusterUnavailable, RequestRejected, Tempora
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import END_POSITION, BatchResult, MessageSelector, RedriveTarget
 from brokers.adapters.rabbitmq.consume import QueueReader
-from brokers.adapters.rabbitmq.dead_letters.identity import HeldMessage
+from brokers.adapters.rabbitmq.dead_letters.identity import UnackedMessage
 from brokers.adapters.types import QueueKey
 from tests.peers.clients import DEAD_LETTER_COUNT, FailingClients
 
@@ -90,7 +90,7 @@ def test_console_crash_during_a_batch_loses_no_message(
     grouping = cluster.dead_letters().groups(key)
     settle = QueueReader.settle
 
-    def crash(consumption: QueueReader, messages: list[HeldMessage]) -> int:
+    def crash(consumption: QueueReader, messages: list[UnackedMessage]) -> int:
         """Drop the connection as a crash would, with more messages published than acknowledged."""
         settle(consumption, messages[:3])
         consumption._client._frames.close()

@@ -185,7 +185,7 @@ def test_a_redrive_stops_before_an_uninspected_alteration(
     shop.publish([6])
     assert "CC or BCC" in shop.plan("redrive", queue=TARGET).refusal
     monkeypatch.setattr(dead_letter_operations, "INSPECTION_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(dead_letter_operations, "MIN_INSPECTED", 0)
+    monkeypatch.setattr(dead_letter_operations, "MIN_INSPECTED_MESSAGES", 0)
     monkeypatch.setattr(dead_letter_operations, "INSPECTION_PAGE_SIZE", 2)
     operation = run_until_finished(shop.order("redrive", queue=TARGET))
     assert "Stopped before a message that would be altered" in operation.error

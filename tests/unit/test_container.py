@@ -9,7 +9,7 @@ import pytest
 
 from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.node.resource_limits import ResourceLimits, available_memory
-from mqconsole.container.entrypoint import StartRefused, translate
+from mqconsole.container.entrypoint import StartRefused, resolve_command
 from mqconsole.container.process import remove_service_links
 from mqconsole.container.volume import change_owner, find_rabbitmq_data, locate_home
 
@@ -65,12 +65,12 @@ def test_the_defaults_do_not_open_a_disabled_prometheus_port(tmp_path: Path) -> 
     ],
 )
 def test_rabbitmq_server_is_translated(command: str, expected: str, is_detached: bool) -> None:
-    assert translate(command.split()) == (expected.split(), is_detached)
+    assert resolve_command(command.split()) == (expected.split(), is_detached)
 
 
 def test_options_for_erlang_are_refused() -> None:
     with pytest.raises(StartRefused, match="-rabbit auth_backends"):
-        translate(["rabbitmq-server", "-rabbit", "auth_backends"])
+        resolve_command(["rabbitmq-server", "-rabbit", "auth_backends"])
 
 
 def test_service_links_are_removed_and_settings_are_kept() -> None:

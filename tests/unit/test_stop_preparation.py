@@ -15,7 +15,7 @@ from brokers.embedded.engine.control.protocol import UNAVAILABLE
 from brokers.embedded.engine.control.rows import Node, Replica
 from brokers.embedded.engine.core.catch_up import LEADER_WAIT_S, CatchUp
 from brokers.embedded.supervisor.stop_preparation import Assessment, StillNeeded, assess_stop, prepare_stop
-from brokers.features.nodes.operations.shrink import select_leaving
+from brokers.features.nodes.operations.shrink import select_nodes_to_remove
 from brokers.framework.operations.base import PreconditionFailed
 
 METADATA, ORDERS = "the cluster metadata", "queue 'orders' in vhost '/'"
@@ -116,12 +116,12 @@ def test_queue_without_a_leader_does_not_keep_a_node_unready() -> None:
 
 
 def test_shrink_removes_stopped_machines_first() -> None:
-    leaving = select_leaving(ClusterUpdate(nodes=nodes(c={"state": "down"})), {"a"}, "a")
+    leaving = select_nodes_to_remove(ClusterUpdate(nodes=nodes(c={"state": "down"})), {"a"}, "a")
     assert [node.name for node in leaving] == ["c", "b"]
 
 
 def test_shrink_accepts_machines_that_have_yet_to_join() -> None:
-    assert select_leaving(ClusterUpdate(nodes=nodes()), set("abcde"), "a") == []
+    assert select_nodes_to_remove(ClusterUpdate(nodes=nodes()), set("abcde"), "a") == []
 
 
 @pytest.mark.parametrize(
@@ -129,4 +129,4 @@ def test_shrink_accepts_machines_that_have_yet_to_join() -> None:
 )
 def test_unsafe_shrink_is_refused(keep: str, reason: str) -> None:
     with pytest.raises(PreconditionFailed, match=reason):
-        select_leaving(ClusterUpdate(nodes=nodes(b={"state": "down"})), set(keep), "a")
+        select_nodes_to_remove(ClusterUpdate(nodes=nodes(b={"state": "down"})), set(keep), "a")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-NEWEST_TESTED: Final = (4, 2)
+NEWEST_TESTED_RELEASE: Final = (4, 2)
 """The newest release series that the test suite runs against."""
 TWO_TIER_PRIORITIES: Final = (4, 0)
 """From this release on, quorum queues deliver messages with a high priority ahead of the others."""
-NATIVE_MQTT: Final = (3, 12)
+NATIVE_MQTT_SINCE: Final = (3, 12)
 """From this release on, MQTT connections use no AMQP 0-9-1 channel."""
 NATIVE_AMQP_1_0: Final = (4, 0)
 """From this release on, AMQP 1.0 connections use no AMQP 0-9-1 channel."""
@@ -27,7 +27,7 @@ LATIN_1_HEADERS_SINCE: Final = (4, 0)
 
 Before, their bytes were passed to clients, which expect UTF-8.
 """
-LOCAL_SHOVELS: Final = (4, 2)
+LOCAL_SHOVELS_SINCE: Final = (4, 2)
 """From this release on, a shovel can use the ``local`` protocol."""
 
 

@@ -20,7 +20,7 @@ from brokers.adapters.interfaces.content import (
     PositionRanges,
     SourceKey,
 )
-from brokers.adapters.queue_behavior import as_model
+from brokers.adapters.queue_behavior import to_engine_policy
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -144,7 +144,7 @@ def _rejection(item: Item) -> str:
     if item.section == "exchanges" and item["type"] not in TABLES:
         return _("this cluster has no exchange type %s") % item["type"]
     if policy := item.policy:
-        check_policy(as_model(policy), policy.operator)
+        check_policy(to_engine_policy(policy), policy.operator)
     elif item.section == "queues":
         check_queue_arguments(f"queue '{item['name']}'", item["arguments"])
     elif item.section == "users":

@@ -17,7 +17,7 @@ from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.interfaces.topology import Overflow
-from brokers.adapters.queue_behavior import lowest
+from brokers.adapters.queue_behavior import lowest_limit
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.policies import declared_queue, parse_policies
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
@@ -58,7 +58,7 @@ def check_browsable(management: Management, queue: Row, method: Method) -> int |
         )
         raise BrowseRefused(text % name)
     # ``QueueReader`` rejects every queue that has consumers, based on a current count instead of statistics.
-    if method == "get" and queue.get("consumers") and _drops_head(management, queue):
+    if method == "get" and queue.get("consumers") and _drops_oldest_when_full(management, queue):
         text = _(
             "Queue %s has consumers and drops its oldest messages when it is full, so a message could be dropped "
             "while the console withholds it from them. Stop the consumers or set overflow to reject-publish."
@@ -67,7 +67,7 @@ def check_browsable(management: Management, queue: Row, method: Method) -> int |
     return _check_delivery_limit(management, queue) if queue_type == "quorum" else None
 
 
-def _drops_head(management: Management, row: Row) -> bool:
+def _drops_oldest_when_full(management: Management, row: Row) -> bool:
     queue = declared_queue(row)
     settings = RabbitMQTopology(management).behaviors([queue])[queue.key].settings
     return settings.is_bounded and settings.overflow is Overflow.DROP_HEAD
@@ -79,13 +79,13 @@ def _check_delivery_limit(management: Management, queue: Row) -> int | None:
     policies, operator_policies = (management.get(kind, vhost) for kind in ("policies", "operator-policies"))
     report = management.get("queues", vhost, name, **WITHOUT_STATS)
     limit = delivery_limit(queue, policies, operator_policies, version, report)
-    if limit is not None and _is_unsafe(limit):
+    if limit is not None and _is_delivery_limit_too_low(limit):
         raise _delivery_limit_error(queue, operator_policies, version, limit)
     # Without statistics, RabbitMQ 4 reports how it resolves the policies now. With them, it reports the limit that
     # the queue's leader enforced some seconds ago, which stays behind if the queue missed a policy change.
     reported = [row.get("delivery_limit") for row in (queue, report)]
-    limit = lowest([limit, *(value for value in reported if isinstance(value, int) and value >= 0)])
-    if _is_unsafe(limit):
+    limit = lowest_limit([limit, *(value for value in reported if isinstance(value, int) and value >= 0)])
+    if _is_delivery_limit_too_low(limit):
         text = _(
             "Queue %(name)s still reports a delivery limit of %(limit)s. Try again in a few seconds. If this "
             "persists, set the policy again."
@@ -103,13 +103,13 @@ def _delivery_limit_error(
     ) % {"name": repr(queue["name"]), "limit": f"{limit:,}"}
     advised, minimum = {"delivery-limit": ADVISED_DELIVERY_LIMIT}, f"{MIN_SAFE_DELIVERY_LIMIT:,}"
     policy = [{"vhost": queue["vhost"], "name": "advised", "pattern": ".*", "definition": advised}]
-    if _is_unsafe(delivery_limit(queue, policy, [], version)):
+    if _is_delivery_limit_too_low(delivery_limit(queue, policy, [], version)):
         remedy = _(
             "The limit is the queue's x-delivery-limit argument, which no policy can raise. Use a "
             "queue without that argument, or enable message history for the queue and view the "
             "recorded copies."
         )
-    elif _is_unsafe(delivery_limit(queue, policy, operator_policies, version)):
+    elif _is_delivery_limit_too_low(delivery_limit(queue, policy, operator_policies, version)):
         remedy = _("An operator policy sets the limit. Raise its delivery-limit to at least %s.") % minimum
     else:
         remedy = _("Set a policy with a delivery-limit of at least %s first.") % minimum
@@ -130,7 +130,7 @@ def delivery_limit(
     pairs = RabbitMQPolicyMatcher(version).reported_or_possible_pairs(
         declared_queue(queue), candidates, report
     )
-    return lowest(
+    return lowest_limit(
         _resolve((policy.get("delivery-limit"), operator.get("delivery-limit"), argument), version)
         for policy, operator in pairs
     )
@@ -144,5 +144,5 @@ def _resolve(values: Iterable[object], version: tuple[int, ...]) -> int | None:
     return None if limit < 0 else limit
 
 
-def _is_unsafe(limit: int | None) -> bool:
+def _is_delivery_limit_too_low(limit: int | None) -> bool:
     return limit is not None and limit < MIN_SAFE_DELIVERY_LIMIT

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from brokers.adapters.amqp import client as amqp_client
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.compat.releases import NEWEST_TESTED, REPLICA_API_SINCE, parse_release
+from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE, REPLICA_API_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.health import Health
@@ -170,13 +170,13 @@ class RabbitMQCluster(Cluster):
                 )
         except ClusterError as error:
             return (_("The RabbitMQ version could not be read: %s") % error,)
-        if parse_release(release)[:2] <= NEWEST_TESTED:
+        if parse_release(release)[:2] <= NEWEST_TESTED_RELEASE:
             return ()
         text = _(
             "This cluster runs RabbitMQ %(release)s, but the console was tested only up to %(tested)s. "
             "Try the operation on a test cluster first."
         )
-        return (text % {"release": release, "tested": ".".join(map(str, NEWEST_TESTED))},)
+        return (text % {"release": release, "tested": ".".join(map(str, NEWEST_TESTED_RELEASE))},)
 
     def snapshot(self) -> ClusterUpdate:
         return self._poll(ChangeTracker(), reads_members=True)

@@ -10,7 +10,7 @@ from typing import Final
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.errors import ClusterError, RequestRejected, TemporarilyUnavailable
-from brokers.adapters.rabbitmq.dead_letters.identity import HeldMessage, MessageIdentifier
+from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
 from brokers.utils.translatable import gettext as _
 
 MAX_READ_MESSAGES: Final = 50_000
@@ -109,7 +109,7 @@ class QueueReader:
         if self._client.next(IDLE_TIMEOUT_S) is not None or self._client.count(self._queue)[0]:
             raise TemporarilyUnavailable(_("the queue reported no messages while it was electing a leader"))
 
-    def next(self) -> HeldMessage | None:
+    def next(self) -> UnackedMessage | None:
         """Return the queue's next message, or None at the read limit.
 
         Also return None after all messages that were ready when reading began.
@@ -175,7 +175,7 @@ class QueueReader:
             return False
         return True
 
-    def settle(self, messages: Iterable[HeldMessage]) -> int:
+    def settle(self, messages: Iterable[UnackedMessage]) -> int:
         """Acknowledge messages, and return the number that have arrived in the queue since reading began."""
         tags = [message.delivery.tag for message in messages]
         self._client.ack(tags)

@@ -200,7 +200,7 @@ class RabbitMQContent(Content):
             return Chunk(b"", done=True, at=MAX_POSITION, skip=0, gone=0)
         with stream:
             end = self._ends.setdefault(queue, stream.end)
-            stream.check_reaches(end)
+            stream.require_end_offset(end)
             stream.unconvertible = self._unconvertible.get(queue, 0)
             chunk = _read_chunk(stream, first, end)
             self._unconvertible[queue] = stream.unconvertible

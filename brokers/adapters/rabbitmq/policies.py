@@ -11,7 +11,13 @@ from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, TWO_T
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import EffectiveSettings, Overflow, Policy, PolicyCandidate, Setting
 from brokers.adapters.policy_matching import Definition
-from brokers.adapters.queue_behavior import Priorities, QueueBehavior, as_model, behavior_of, strictest
+from brokers.adapters.queue_behavior import (
+    Priorities,
+    QueueBehavior,
+    behavior_of,
+    strictest_behavior,
+    to_engine_policy,
+)
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.core.metadata.policies import merge_definitions
@@ -33,7 +39,7 @@ def parse_policies(regular: Iterable[Row], operator: Iterable[Row]) -> list[Poli
     return [*map(policy_of, regular), *(policy_of(row, operator=True) for row in operator)]
 
 
-def behavior_in(
+def resolve_queue_behavior(
     version: str,
     queue: Queue,
     policies: Iterable[Policy],
@@ -43,10 +49,12 @@ def behavior_in(
     """Return the strictest TTL, limits and overflow mode that ``queue`` may have under ``policies``."""
     release = parse_release(version)
     pairs = RabbitMQPolicyMatcher(release).reported_or_possible_pairs(queue, policies, report, planned)
-    return strictest([_behavior_under(merge_definitions(*pair), queue, release) for pair in pairs])
+    return strictest_behavior(
+        [_behavior_for_definition(merge_definitions(*pair), queue, release) for pair in pairs]
+    )
 
 
-def _behavior_under(definition: Definition, queue: Queue, release: tuple[int, ...]) -> QueueBehavior:
+def _behavior_for_definition(definition: Definition, queue: Queue, release: tuple[int, ...]) -> QueueBehavior:
     if queue.type == "quorum" and "overflow" in definition:
         # Unlike in a classic queue, the policy takes precedence over the argument.
         queue = replace(queue, arguments={**queue.arguments, "x-overflow": definition["overflow"]})
@@ -75,7 +83,7 @@ def compute_effective_settings(
     visible_defaults = SHARED_DEFAULTS if queue.type != "stream" else ()
     if matcher.release >= DEFAULT_DELIVERY_LIMIT_SINCE:
         visible_defaults = (*visible_defaults, "delivery-limit")
-    models = (as_model(item) if item else None for item in (policy, operator_policy))
+    models = (to_engine_policy(item) if item else None for item in (policy, operator_policy))
     settings = tuple(
         Setting(item.name, item.value, item.origin.value, tuple((o.value, v) for o, v in item.sources))
         for item in explain_settings(queue.arguments, queue.type, *models)
@@ -95,5 +103,5 @@ def _candidates(
         # The report shows that RabbitMQ accepts the policy's keys, but it can be older than the pattern.
         or (policy.name == reported and matcher.applies(replace(policy, definition={}), queue) is not False)
     }
-    ranked = rank_candidates(map(as_model, matching.values()), chosen=reported or "")
+    ranked = rank_candidates(map(to_engine_policy, matching.values()), chosen=reported or "")
     return tuple(PolicyCandidate(matching[item.policy.name], item.in_force, item.why) for item in ranked)

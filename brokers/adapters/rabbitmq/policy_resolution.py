@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final
 
 from brokers.adapters.compat.policies import IN_MEMORY_KEYS, UNSUPPORTED_KEYS
-from brokers.adapters.compat.releases import NEWEST_TESTED
+from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.policy_matching import Definition, PolicyMatcher
@@ -40,7 +40,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
         if policy.vhost != queue.vhost or policy.apply_to not in ("all", *apply_to_kinds(queue.type)):
             return False
         uncertain_keys = frozenset[str]()
-        if self.release[:2] != NEWEST_TESTED:
+        if self.release[:2] != NEWEST_TESTED_RELEASE:
             uncertain_keys = _RELEASE_DEPENDENT_KEYS.get(queue.type, uncertain_keys)
         if (UNSUPPORTED_KEYS.get(queue.type, frozenset()) - uncertain_keys).intersection(policy.definition):
             return False

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.adapters.compat.releases import NATIVE_AMQP_1_0, NATIVE_MQTT, parse_release
+from brokers.adapters.compat.releases import NATIVE_AMQP_1_0, NATIVE_MQTT_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 
@@ -80,7 +80,7 @@ class ProtocolCache:
             if protocol == STREAM:
                 streams_only.add(row["vhost"])
             elif is_channelless(protocol) and version >= (
-                NATIVE_MQTT if "MQTT" in protocol else NATIVE_AMQP_1_0
+                NATIVE_MQTT_SINCE if "MQTT" in protocol else NATIVE_AMQP_1_0
             ):
                 any_queue.add(row["vhost"])
         self._latest = UncountedClients(frozenset(any_queue), frozenset(streams_only))

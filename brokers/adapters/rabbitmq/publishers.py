@@ -21,7 +21,7 @@ from brokers.utils.translatable import gettext as _
 
 MAX_EXCHANGE_REQUESTS: Final = 10
 """The maximum number of a queue's exchanges whose publishers are listed. Each takes an HTTP request."""
-_BUSIEST: Final = Query(sort="publish_rate", descending=True, count=200)
+_TOP_PUBLISHERS_QUERY: Final = Query(sort="publish_rate", descending=True, count=200)
 
 
 @expect_rabbitmq_response()
@@ -65,7 +65,9 @@ def _read_publishers(api: Management, vhost: str, exchanges: Sequence[str]) -> L
             # The details of a channel that has just closed are empty.
             if connection := (row.get("channel_details") or {}).get("connection_name"):
                 channels[details["name"], connection].append(row)
-    return paginate_rows([_sum_channels(vhost, *key, rows) for key, rows in channels.items()], _BUSIEST)
+    return paginate_rows(
+        [_sum_channels(vhost, *key, rows) for key, rows in channels.items()], _TOP_PUBLISHERS_QUERY
+    )
 
 
 def _sum_channels(vhost: str, exchange: str, connection: str, channels: Sequence[Row]) -> Publisher:

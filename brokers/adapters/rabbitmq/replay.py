@@ -79,7 +79,7 @@ class ActiveReplay:
         self._rejected: list[StreamMessage] = []
         """The messages that a full queue rejected, which are retried."""
         try:
-            stream.check_reaches(options.end)
+            stream.require_end_offset(options.end)
             self._client = connect()
             self._client.enable_confirms()
         except BaseException:

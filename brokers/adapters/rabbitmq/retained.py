@@ -114,7 +114,7 @@ class RabbitMQRetained(Retained):
                 end = stream.end if search else min(stream.end, start + count)
                 end, items = _scan(stream, message_filter, range(start, end), count, gaps)
             counts = Counter(gap for position, gap in gaps.items() if start <= position < end)
-            messages, unreadable = _partition(items)
+            messages, unreadable = _split_messages_and_gaps(items)
             rows = _to_messages(stream, messages, PREVIEW_BYTES)
             return History(
                 stream.first,
@@ -128,7 +128,7 @@ class RabbitMQRetained(Retained):
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
         with self._open_history(queue) as stream:
-            messages, gaps = _partition(stream.read(position, position + 1))
+            messages, gaps = _split_messages_and_gaps(stream.read(position, position + 1))
             if gaps:
                 raise RequestRejected(describe_gaps(gaps))
             if not messages or messages[0].position != position:
@@ -260,7 +260,7 @@ def _build_filter(selection: Selection) -> HistoryFilter:
         raise RequestRejected(str(error)) from error
 
 
-def _partition(items: Iterable[StreamMessage | Gap]) -> tuple[list[StreamMessage], list[Gap]]:
+def _split_messages_and_gaps(items: Iterable[StreamMessage | Gap]) -> tuple[list[StreamMessage], list[Gap]]:
     items = list(items)
     gaps = merge(item for item in items if isinstance(item, Gap))
     return [item for item in items if isinstance(item, StreamMessage)], gaps
@@ -316,7 +316,7 @@ def _search_backward(
             # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.
             chunk = max(1, min((reached - start) // 2, chunk // 8))
             continue
-        older, skipped = _partition(items)
+        older, skipped = _split_messages_and_gaps(items)
         matches, gaps, first = older + matches, skipped + gaps, start
     if len(matches) > count:
         matches = matches[-count:]

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from brokers.adapters.compat.releases import LOCAL_SHOVELS, parse_release
+from brokers.adapters.compat.releases import LOCAL_SHOVELS_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, Endpoint, ShovelRoute, Shovels
@@ -79,7 +79,7 @@ class RabbitMQShovels(Shovels):
     @expect_rabbitmq_response()
     def supports_local(self) -> bool:
         release = parse_release(self._api.version())
-        return release >= LOCAL_SHOVELS and self._get_optional("shovels") is not None
+        return release >= LOCAL_SHOVELS_SINCE and self._get_optional("shovels") is not None
 
     @expect_rabbitmq_response()
     def local_endpoints(self, vhost: str) -> Sequence[Endpoint]:

@@ -53,7 +53,7 @@ IDLE_TIMEOUT_S: Final = 0.1
 """Time without a delivery after which the stream protocol is used to check for deliverable messages that remain."""
 PROBE_TIMEOUT_S: Final = 2.0
 """Time without a delivery after which a stream counts as exhausted, if the stream protocol is unavailable."""
-MAX_UNCONVERTIBLE: Final = 200
+MAX_UNCONVERTIBLE_MESSAGES: Final = 200
 """The number of messages that RabbitMQ may fail to convert to AMQP 0-9-1 before reading stops.
 
 Each one crashes the connection and writes a report to RabbitMQ's log.
@@ -131,7 +131,7 @@ class Stream:
         self._is_last_deliverable = True
         self.unconvertible = 0
         """The number of messages that crashed a connection, which ``max_unconvertible`` limits."""
-        self.max_unconvertible = MAX_UNCONVERTIBLE
+        self.max_unconvertible = MAX_UNCONVERTIBLE_MESSAGES
         try:
             if index is not None and not index.end:
                 # A replica that is still catching up looks empty too, so ask over AMQP 0-9-1 as well.
@@ -173,7 +173,7 @@ class Stream:
             if connection is not None:
                 connection.close()
 
-    def check_reaches(self, end: int) -> None:
+    def require_end_offset(self, end: int) -> None:
         """Raise ``TemporarilyUnavailable`` if the stream ends before ``end``, a position that was seen earlier."""
         # This replica may lag. That is permanent only if the history was recreated.
         if self.end < end:
@@ -229,7 +229,7 @@ class Stream:
             while at < end:
                 message = self._next_before(client, at, end)
                 properties = decode_properties(message.header) if message else BasicProperties()
-                position = min(_offset_in(properties), end) if message else end
+                position = min(_read_offset_header(properties), end) if message else end
                 yield from self._gaps(at, position)
                 if message is None or position == end:
                     return
@@ -281,10 +281,10 @@ class Stream:
         if self._index is not None:
             for item in self._index.between(first, end):
                 yield Gap(item.first, item.end, "compressed" if item.is_compressed else "unconvertible")
-        elif self._may_be_messages(end - first):
+        elif self._may_have_skipped_messages(end - first):
             yield Gap(first, end, "unverified")
 
-    def _may_be_messages(self, skipped: int) -> bool:
+    def _may_have_skipped_messages(self, skipped: int) -> bool:
         return self._skips is not SkippedOffsets.TRACKING and skipped > (
             self._skips is SkippedOffsets.SINGLE_IS_TRACKING
         )
@@ -356,7 +356,7 @@ class Stream:
         if not end and not reported_count:
             return 0, 0
         first = self._probe("first", on_crash=0) or 0
-        if not end or self._may_be_messages(reported_count - (end - first)):
+        if not end or self._may_have_skipped_messages(reported_count - (end - first)):
             # The stream begins or ends with offsets that are not delivered.
             return (end - reported_count, end) if end >= reported_count else (first, first + reported_count)
         return first, end
@@ -460,9 +460,9 @@ def offset_after(item: StreamMessage | Gap) -> int:
 
 
 def _position(message: DeliveredMessage) -> int:
-    return _offset_in(decode_properties(message.header))
+    return _read_offset_header(decode_properties(message.header))
 
 
-def _offset_in(properties: BasicProperties) -> int:
+def _read_offset_header(properties: BasicProperties) -> int:
     offset = (properties.headers or {}).get(OFFSET_HEADER)
     return offset if isinstance(offset, int) else 0

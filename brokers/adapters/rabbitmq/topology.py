@@ -29,10 +29,10 @@ from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.adapters.rabbitmq.management import DOT_SEGMENTS, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.model import build_vhost_model
 from brokers.adapters.rabbitmq.policies import (
-    behavior_in,
     compute_effective_settings,
     declared_queue,
     parse_policies,
+    resolve_queue_behavior,
 )
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.route import route
@@ -206,7 +206,7 @@ class RabbitMQTopology(Topology):
         vhosts = {policy.vhost for policy in policies}
         reports = self._policy_reports([queue.key for queue in queues if queue.vhost in vhosts])
         return {
-            queue.key: behavior_in(version, queue, policies, reports.get(queue.key), extra)
+            queue.key: resolve_queue_behavior(version, queue, policies, reports.get(queue.key), extra)
             for queue in queues
         }
 

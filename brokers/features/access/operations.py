@@ -30,7 +30,7 @@ from brokers.framework.operations.parameters import (
     Secret,
     VHostParameters,
 )
-from brokers.framework.operations.readback import FinalProblem, differences, format_value, still_exists
+from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
 from brokers.utils.statistics import total
 from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
@@ -216,7 +216,7 @@ class DeleteVHost(AccessOperation[VHostParameters]):
     def verify_result(
         self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.vhost, find_vhost(cluster, params.vhost))
+        return verify_deleted(params.vhost, find_vhost(cluster, params.vhost))
 
 
 ADMINISTRATOR = "administrator"
@@ -436,7 +436,7 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
     def verify_result(
         self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.user, find_user(cluster, params.user))
+        return verify_deleted(params.user, find_user(cluster, params.user))
 
 
 class DisableBrokerUser(AccessOperation[UserParameters]):
@@ -492,7 +492,7 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
         yield from still_open_problems(cluster, params.user, result["connections"])
 
 
-class SignOutBrokerUser(AccessOperation[UserParameters]):
+class CloseUserConnections(AccessOperation[UserParameters]):
     """Closes all connections of a broker user."""
 
     name: ClassVar[str] = "close-user-connections"
@@ -710,7 +710,7 @@ class ClearPermission(AccessOperation[PermissionParameters]):
     def verify_result(
         self, cluster: Cluster, params: PermissionParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(self.target(params), _find_permission(cluster, params))
+        return verify_deleted(self.target(params), _find_permission(cluster, params))
 
 
 class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
@@ -779,7 +779,7 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
     def verify_result(
         self, cluster: Cluster, params: TopicPermissionParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(self.target(params), _find_topic_permission(cluster, params))
+        return verify_deleted(self.target(params), _find_topic_permission(cluster, params))
 
 
 def _find_topic_permission(cluster: Cluster, params: TopicPermissionParameters) -> TopicPermission | None:

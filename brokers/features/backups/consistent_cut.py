@@ -49,7 +49,7 @@ SourceMap = Mapping[SourceKey, Source]
 
 
 @dataclass(frozen=True, slots=True)
-class CutQueue:
+class QueueBackupRanges:
     """The ranges of message positions to back up from one queue, and its replica nodes in order of preference."""
 
     source: Source
@@ -59,10 +59,10 @@ class CutQueue:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class ConsistentCut:
     """The messages that belong to a backup, the queues that stayed unavailable, and the Unix time it captures."""
 
-    queues: Sequence[CutQueue]
+    queues: Sequence[QueueBackupRanges]
     unavailable: Sequence[Source]
     time: float
 
@@ -84,7 +84,9 @@ def list_sources(queues: Sequence[Queue], content: Content, scope: BackupScope) 
     return {source.key: source for source in results}
 
 
-def make_cut(cluster: Cluster, queues: Sequence[Queue], content: Content, scope: BackupScope) -> Cut:
+def take_consistent_cut(
+    cluster: Cluster, queues: Sequence[Queue], content: Content, scope: BackupScope
+) -> ConsistentCut:
     """Decide which messages of the queues and delayed exchanges in ``scope`` belong to the backup.
 
     ``queues`` is a recent snapshot, refreshed only for retries. Raises ClusterUnavailable if no node responds.
@@ -116,9 +118,9 @@ def make_cut(cluster: Cluster, queues: Sequence[Queue], content: Content, scope:
             continue  # deleted and redeclared during the cut, so the new queue postdates the backup
         nodes = [node, *(r.node for r in initial_sources[key].replicas if r.node != node and r.present)]
         results.append(
-            CutQueue(initial_sources[key], group, _extend_ranges(state.runs, state.next, end), nodes)
+            QueueBackupRanges(initial_sources[key], group, _extend_ranges(state.runs, state.next, end), nodes)
         )
-    return Cut(results, [initial_sources[key] for key in sorted(unopened | leaderless)], cut_time)
+    return ConsistentCut(results, [initial_sources[key] for key in sorted(unopened | leaderless)], cut_time)
 
 
 def _retry(

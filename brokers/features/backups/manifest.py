@@ -122,7 +122,7 @@ class SkippedQueue:
         return (self.vhost, self.name, DELAYED) if self.delayed else (self.vhost, self.name)
 
 
-def unavailable_entry(key: Sequence[str], messages: int, reason: str) -> dict[str, Any]:
+def unavailable_queue_entry(key: Sequence[str], messages: int, reason: str) -> dict[str, Any]:
     """Return the ``Backup.skipped_queues`` entry for a queue that could not be read."""
     return asdict(SkippedQueue(key[0], key[1], messages, reason, unavailable=True, delayed=len(key) > 2))
 

@@ -48,15 +48,17 @@ class MessageDigest:
         Manifests are not encrypted. A plain digest would confirm guesses of the messages, and an unsalted one would
         match that of a queue into which an attacker has published a guess.
         """
-        return self.hexdigest() if keys.encrypting is None else self._keyed(keys, secrets.token_hex(16))
+        return (
+            self.hexdigest() if keys.encrypting is None else self._keyed_digest(keys, secrets.token_hex(16))
+        )
 
     def matches(self, file: File, keys: Keys) -> bool:
         """Return whether these are the messages that the manifest lists for ``file``."""
         salt, is_keyed, _signature = file.digest.partition(":")
-        expected = self._keyed(keys, salt) if is_keyed else self.hexdigest()
+        expected = self._keyed_digest(keys, salt) if is_keyed else self.hexdigest()
         return (self.messages, expected) == (file.messages, file.digest)
 
-    def _keyed(self, keys: Keys, salt: str) -> str:
+    def _keyed_digest(self, keys: Keys, salt: str) -> str:
         signature = keys.sign(f"messages {salt} {self.hexdigest()}".encode())
         return f"{salt}:{signature}"
 

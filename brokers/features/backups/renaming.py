@@ -22,7 +22,7 @@ MAX_NAME_BYTES: Final = 255
 """The length limit of an AMQP short string."""
 _DEAD_LETTER_EXCHANGE: Final = ("x-dead-letter-exchange", "dead-letter-exchange")
 _DEAD_LETTER_KEY: Final = ("x-dead-letter-routing-key", "dead-letter-routing-key")
-_ALTERNATE: Final = ("alternate-exchange",)
+_ALTERNATE_EXCHANGE_KEYS: Final = ("alternate-exchange",)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +114,7 @@ class Renaming:
     def arguments(self, vhost: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Return arguments or a policy definition with exchange and queue references renamed."""
         new = dict(arguments)
-        for key in (*_DEAD_LETTER_EXCHANGE, *_ALTERNATE):
+        for key in (*_DEAD_LETTER_EXCHANGE, *_ALTERNATE_EXCHANGE_KEYS):
             if isinstance(new.get(key), str):
                 new[key] = self.exchange(vhost, new[key])
         for exchange, key in zip(_DEAD_LETTER_EXCHANGE, _DEAD_LETTER_KEY, strict=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from brokers.adapters.definition_items import Definitions, Item, Row, items_of, policies_in
+from brokers.adapters.definition_items import Definitions, Item, Row, extract_policies, items_of
 from brokers.adapters.entries import PAUSE_FIELD
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
@@ -64,7 +64,7 @@ def dependencies(items: Sequence[Item], queues: set[Item]) -> list[Item]:
     """
     bindings = [item for item in items if not queues.isdisjoint(item.ends)]
     exchanges = {(item["vhost"], item["source"]) for item in bindings}
-    all_policies = policies_in(items)
+    all_policies = extract_policies(items)
     policies = set()
     for queue in (queue_from_definition(item.row) for item in queues):
         exchanges.add((queue.vhost, queue.arguments.get("x-dead-letter-exchange")))

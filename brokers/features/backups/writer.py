@@ -30,7 +30,7 @@ from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.stream_gaps import Gap, clip, count_messages, describe_gaps, merge
 from brokers.adapters.types import Queue
 from brokers.features.backups import console_database
-from brokers.features.backups.consistent_cut import make_cut
+from brokers.features.backups.consistent_cut import take_consistent_cut
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.manifest import (
     DEFINITIONS_FILE,
@@ -40,7 +40,7 @@ from brokers.features.backups.manifest import (
     SavedQueue,
     SkippedQueue,
     position_at,
-    unavailable_entry,
+    unavailable_queue_entry,
 )
 from brokers.features.backups.parts import TARGET_PART_BYTES, part_path, put_blocks, put_file
 from brokers.features.backups.selection import BackupScope, Selection
@@ -93,7 +93,7 @@ class BackupWriter:
     def steps(self, selection: Selection) -> Iterator[tuple[int, str]]:
         """Resume from the recorded progress, yielding (bytes saved, progress note) after each step."""
         if self._backup.cut is None:
-            self._make_cut(selection)
+            self._take_consistent_cut(selection)
             yield 0, "selected the messages to back up"
         done = sum(self._backup.queues.values_list("size", flat=True))
         with ThreadPoolExecutor(MAX_PENDING_PARTS) as pool, ThreadPoolExecutor(1) as fetcher:
@@ -147,7 +147,7 @@ class BackupWriter:
         for row, error in errors.items():
             reason = _("No replica could be read: %s") % error
             self._backup.skipped_queues.append(
-                unavailable_entry(row.key, max(0, row.depth - row.messages), reason)
+                unavailable_queue_entry(row.key, max(0, row.depth - row.messages), reason)
             )
             if row.parts:
                 row.done, row.runs = True, b""
@@ -156,16 +156,16 @@ class BackupWriter:
                 row.delete()
         self._backup.save(update_fields=["skipped_queues"])
 
-    def _make_cut(self, selection: Selection) -> None:
+    def _take_consistent_cut(self, selection: Selection) -> None:
         backup = self._backup
         backup.queues.all().delete()
         scope = BackupScope(selection)
         queues = self._cluster.snapshot().queues
         backup.skipped_queues = [asdict(row) for row in list_skipped_queues(queues, self._content, scope)]
-        result = make_cut(self._cluster, queues, self._content, scope)
+        result = take_consistent_cut(self._cluster, queues, self._content, scope)
         reason = _("The queue had no reachable leader.")
         backup.skipped_queues += [
-            unavailable_entry(source.key, source.messages, reason) for source in result.unavailable
+            unavailable_queue_entry(source.key, source.messages, reason) for source in result.unavailable
         ]
         message_counts = {queue.key: queue.messages or 0 for queue in self._cluster.snapshot().queues}
         uid, definitions = self._content.definitions()
@@ -199,7 +199,7 @@ class BackupWriter:
 
         Yields 0 as a heartbeat. Raises ``_QueueUnreadable``; another call resumes after the last stored file.
         """
-        assert self._backup.cut is not None  # noqa: S101  set by _make_cut
+        assert self._backup.cut is not None  # noqa: S101  set by _take_consistent_cut
         if not row.parts:
             moments_future = fetcher.submit(
                 self._content.time_index, row.key, int(self._backup.cut.timestamp())
@@ -355,7 +355,7 @@ def finish(
     queues = list(backup.queues.all())
     assert backup.cut is not None  # noqa: S101  set before any message is saved
     backup.skipped_queues += [
-        unavailable_entry(queue.key, count_messages(gaps), describe_gaps(gaps))
+        unavailable_queue_entry(queue.key, count_messages(gaps), describe_gaps(gaps))
         for queue in queues
         if (gaps := _gaps(queue))
     ]

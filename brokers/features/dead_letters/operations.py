@@ -39,14 +39,14 @@ from brokers.framework.operations.base import (
     Step,
     refuse_if,
 )
-from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
 from brokers.framework.operations.destinations import (
     DestinationParameters,
     Destinations,
-    Load,
+    MessageVolume,
     Sample,
     destination_params,
-    loads_through,
+    predict_routed_volumes,
 )
 from brokers.framework.operations.parameters import (
     Internal,
@@ -85,7 +85,7 @@ class TooManyDeadLetteredAgain(ClusterError):
 
 ORIGIN_SAMPLE_SIZE: Final = 100
 """Number of messages that are sampled to find their original queues."""
-MIN_INSPECTED: Final = 10_000
+MIN_INSPECTED_MESSAGES: Final = 10_000
 """Messages that a redrive preview inspects even after its timeout, so that warnings do not vary with load."""
 INSPECTION_PAGE_SIZE: Final = 500
 
@@ -198,7 +198,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
         # A queue is an origin of the whole selection only if no other queue dead-lettered any of it.
         returns_to = origins if params.queue is None or len(origins) == 1 else ()
         resolved = resolved.replace(
-            **destination_params(_loads(cluster, resolved, sample, origins), sample, returns_to)
+            **destination_params(_destination_volumes(cluster, resolved, sample, origins), sample, returns_to)
         )
         lines = [
             _("%(messages)s in %(queue)s will be %(action)s.")
@@ -251,19 +251,19 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
     ) -> Iterable[Transfer]:
         return Destinations(cluster, params.vhost, params).transfers()
 
-    def tallies(
+    def compare_counts(
         self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]
-    ) -> Iterable[Tally]:
+    ) -> Iterable[CountComparison]:
         expected = params.count - sum(result["kept"].values())
-        yield Tally(self.target(params), expected, result["done"])
+        yield CountComparison(self.target(params), expected, result["done"])
         undelivered = max(0, params.count - result["done"])
-        yield from Destinations(cluster, params.vhost, params).tallies(result, undelivered)
+        yield from Destinations(cluster, params.vhost, params).compare_counts(result, undelivered)
 
     def other_problems(
         self, cluster: Cluster, params: RedriveParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        yield from _kept_problems(params, result)
-        if leftovers := _count_leftovers(cluster, params, result):
+        yield from _skipped_message_problems(params, result)
+        if leftovers := _count_remaining_selected(cluster, params, result):
             # The console cannot tell a lost acknowledgement from a message that the run never reached.
             yield _(
                 "%(queue)s still holds %(messages)s of the selection. Some may have been delivered already and "
@@ -405,7 +405,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
                 )
                 % f"{unwatched:,}"
             )
-        return text + _(".") + describe_unseen(result) + describe_kept(result)
+        return text + _(".") + describe_messages_not_found(result) + describe_skipped_messages(result)
 
 
 @contextmanager
@@ -657,7 +657,7 @@ def _unverified_result_fields(cursor: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def describe_unseen(result: Mapping[str, Any]) -> str:
+def describe_messages_not_found(result: Mapping[str, Any]) -> str:
     """Return a sentence, with a leading space, about selected messages that were not found, or ``""``."""
     if not result.get("not_found"):
         return ""
@@ -668,7 +668,7 @@ def describe_unseen(result: Mapping[str, Any]) -> str:
     return " " + text % plurals.messages(result["not_found"])
 
 
-def _kept_problems(params: SelectionParameters, result: Mapping[str, Any]) -> Iterator[str]:
+def _skipped_message_problems(params: SelectionParameters, result: Mapping[str, Any]) -> Iterator[str]:
     if kept := sum(result["kept"].values()):
         yield _("%(queue)s: %(kept)s of %(count)s selected messages could not be processed.") % {
             "queue": queue_name(params.vhost, params.name),
@@ -677,7 +677,9 @@ def _kept_problems(params: SelectionParameters, result: Mapping[str, Any]) -> It
         }
 
 
-def _count_leftovers(cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]) -> int:
+def _count_remaining_selected(
+    cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
+) -> int:
     """Count the selected messages that are still in the queue although they were not reported as skipped."""
     removed = None if result["may_have_lost_acks"] else result["done"]
     queue = (params.vhost, params.name)
@@ -716,23 +718,25 @@ def _first_messages(dead_letters: DeadLetters, params: SelectionParameters) -> I
         page = dead_letters.page(queue, selection, at, min(count, INSPECTION_PAGE_SIZE), 0)
         yield from page.messages
         at, count = page.next_position, count - len(page.messages)
-        if params.count - count >= MIN_INSPECTED and time.monotonic() > deadline:
+        if params.count - count >= MIN_INSPECTED_MESSAGES and time.monotonic() > deadline:
             return
 
 
-def _loads(cluster: Cluster, params: RedriveParameters, sample: Sample, origins: set[str]) -> dict[str, Load]:
+def _destination_volumes(
+    cluster: Cluster, params: RedriveParameters, sample: Sample, origins: set[str]
+) -> dict[str, MessageVolume]:
     if params.queue is not None:
-        return sample.with_key(params.queue).loads_by_key()
+        return sample.with_key(params.queue).volumes_by_key()
     if params.exchange is not None:
         key = params.routing_key
-        return loads_through(
+        return predict_routed_volumes(
             cluster, params.vhost, params.exchange, sample if key is None else sample.with_key(key)
         )
-    loads = sample.loads_by_key(origins)
+    loads = sample.volumes_by_key(origins)
     return {name: load for name, load in loads.items() if not params.is_confined or name in params.origins}
 
 
-def describe_kept(result: Mapping[str, Any]) -> str:
+def describe_skipped_messages(result: Mapping[str, Any]) -> str:
     """Return a sentence, with a leading space, about the messages left in the queue, or ``""``."""
     kept = result.get("kept") or {}
     left = join_texts(", ", (f"{count:,} " + reason for reason, count in kept.items()))
@@ -813,12 +817,16 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
     def verify_result(
         self, cluster: Cluster, params: SelectionParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        yield from _kept_problems(params, result)
-        if leftovers := _count_leftovers(cluster, params, result):
+        yield from _skipped_message_problems(params, result)
+        if leftovers := _count_remaining_selected(cluster, params, result):
             yield _("%(queue)s still holds %(messages)s of the selection.") % {
                 "queue": self.target(params),
                 "messages": plurals.messages(leftovers),
             }
 
     def summary(self, result: Mapping[str, Any]) -> str:
-        return plurals.discarded(result.get("done", 0)) + describe_unseen(result) + describe_kept(result)
+        return (
+            plurals.discarded(result.get("done", 0))
+            + describe_messages_not_found(result)
+            + describe_skipped_messages(result)
+        )

@@ -32,7 +32,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.parameters import ClusterParameters
-from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, still_exists
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
 
@@ -167,7 +167,7 @@ class StopDemo(DemoOperation):
     def verify_result(
         self, cluster: Cluster, params: ClusterParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(shop.VHOST, traffic.demo_vhost(cluster))
+        return verify_deleted(shop.VHOST, traffic.demo_vhost(cluster))
 
 
 class DeployBadRelease(OperationType[ClusterParameters]):

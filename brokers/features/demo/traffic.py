@@ -44,7 +44,7 @@ def connect(cluster: Cluster, connection_name: str) -> AmqpClient:
 
 
 @contextmanager
-def serving() -> Iterator[None]:
+def run_demo_applications() -> Iterator[None]:
     """Run the applications of every started demo in background threads for the duration of the ``with`` block."""
     stop = threading.Event()
     demos = Demo.objects.filter(started__isnull=False).select_related("cluster")

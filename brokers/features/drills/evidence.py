@@ -157,9 +157,9 @@ def drill_evidence(drill: Operation) -> dict[str, Any]:
         "nodes": params.nodes,
         "created_by": None if drill.created_by is None else drill.created_by.get_username(),
         "reason": drill.reason,
-        "confirmed": _iso(drill.created),
-        "started": _iso(drill.started),
-        "ended": _iso(drill.finished),
+        "confirmed": _format_iso_time(drill.created),
+        "started": _format_iso_time(drill.started),
+        "ended": _format_iso_time(drill.finished),
         "seconds": drill.seconds,
         "state": drill.state,
         "error": drill.error,
@@ -192,5 +192,5 @@ def evidence_document(cluster: Cluster, drills: Iterable[Operation]) -> tuple[st
     return text, sha256(text.encode()).hexdigest()
 
 
-def _iso(at: datetime | None) -> str | None:
+def _format_iso_time(at: datetime | None) -> str | None:
     return None if at is None else at.isoformat(timespec="milliseconds")

@@ -17,7 +17,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.features.drills import stages
 from brokers.features.drills.evidence import DrillParameters
-from brokers.features.drills.stages import Fault, StageProgress
+from brokers.features.drills.stages import InjectedFault, StageProgress
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
     WRITES_CLUSTER,
@@ -117,7 +117,7 @@ class Drill(BackgroundOperation[DrillParameters]):
 
     def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
         if (recorded_fault := cursor.get("fault")) is not None:
-            stages.undo(cluster, msgspec.convert(recorded_fault, Fault))
+            stages.undo(cluster, msgspec.convert(recorded_fault, InjectedFault))
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """Return the measurements of the nodes tested so far. They are not compared with the objective."""

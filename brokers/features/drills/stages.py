@@ -265,7 +265,7 @@ ReplicaSet = frozenset[tuple[QueueKey, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class InjectedFault:
     """A fault on one node. It includes the PID, so that another worker can roll it back from the cursor."""
 
     node: str
@@ -282,13 +282,13 @@ class StageProgress:
 
     step: int
     note: str
-    fault: Fault
+    fault: InjectedFault
 
 
 StageSteps = Generator[StageProgress, None, T]
 
 
-def undo(cluster: Cluster, fault: Fault) -> None:
+def undo(cluster: Cluster, fault: InjectedFault) -> None:
     """Clean up after an aborted drill: resume a paused process and delete the probe queues."""
     if fault.kind == "pause":
         try:
@@ -296,7 +296,7 @@ def undo(cluster: Cluster, fault: Fault) -> None:
         except ClusterError as error:
             # The process has exited, so there is nothing to resume.
             logger.warning("%s was not resumed: %s", fault.node, error)
-    snapshot = _or_none(cluster.snapshot)
+    snapshot = _none_on_cluster_error(cluster.snapshot)
     for name in fault.probes:
         if snapshot is not None and find_queue(snapshot, (cluster.probe_vhost, name)) is not None:
             _delete_probe_queue(Probes(cluster.connector(fault.node, cluster.probe_vhost), name))
@@ -352,7 +352,9 @@ class _Stage:
         }
         self._probe_queue_key = (cluster.probe_vhost, self._probes[node].queue)
         self._declared: list[Probes] = []
-        self._fault = Fault(node, faulted_node.pid, kind, tuple(p.queue for p in self._probes.values()))
+        self._fault = InjectedFault(
+            node, faulted_node.pid, kind, tuple(p.queue for p in self._probes.values())
+        )
         self._paused = False
 
     def execute(self) -> StageSteps[dict[str, Any]]:
@@ -492,7 +494,7 @@ class _Stage:
         """Make node ``leader`` the leader of a probe queue."""
 
         def is_leader() -> bool:
-            current = _or_none(lambda: self._cluster.queue(*queue))
+            current = _none_on_cluster_error(lambda: self._cluster.queue(*queue))
             if current is None or current.leader is None:
                 return False
             if current.leader != leader and any(replica.node == leader for replica in current.replicas):
@@ -519,7 +521,7 @@ class _Stage:
         behind = set(self._in_sync_before)
 
         def caught_up() -> bool:
-            snapshot = _or_none(self._cluster.snapshot)
+            snapshot = _none_on_cluster_error(self._cluster.snapshot)
             if snapshot is None or (killed and not _has_restarted(snapshot.nodes, self._faulted_node)):
                 return False
             existing_keys = {queue.key for queue in snapshot.queues}
@@ -574,7 +576,7 @@ class _Stage:
 
 def leader_of(cluster: Cluster, key: QueueKey) -> str | None:
     """Return the node of a queue's leader, or None if there is none or the cluster is unavailable."""
-    queue = _or_none(lambda: cluster.queue(*key))
+    queue = _none_on_cluster_error(lambda: cluster.queue(*key))
     return None if queue is None else queue.leader
 
 
@@ -594,7 +596,7 @@ def _delete_probe_queue(probes: Probes) -> None:
         )
 
 
-def _or_none(request: Callable[[], T]) -> T | None:
+def _none_on_cluster_error(request: Callable[[], T]) -> T | None:
     """Return the result of ``request``, or None on a cluster error, which is expected during a drill."""
     try:
         return request()

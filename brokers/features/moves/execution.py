@@ -14,7 +14,7 @@ from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import Overflow, Policy
 from brokers.adapters.types import Queue
 from brokers.features.moves import shovels as move_shovels
-from brokers.features.moves.inspection import Contents, alteration_risks
+from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients, has_exchange, shovel_adapter
 from brokers.features.moves.shovels import (
     DESTINATION_DELETED_MESSAGE,
@@ -27,12 +27,12 @@ from brokers.features.moves.shovels import (
 )
 from brokers.framework.operations.base import Step
 from brokers.framework.operations.conservation import (
-    Tally,
+    CountComparison,
     Transfer,
     baseline_of,
-    count_retained,
-    note_consumers,
+    compare_destination_depth,
     preflight,
+    record_consumer_presence,
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.utils import plurals
@@ -96,7 +96,7 @@ def describe_transfers(
 
     transfers = {}
     for source, destination in pairs:
-        behavior, contents = destinations[destination.key], params.contents_of(source.name)
+        behavior, contents = destinations[destination.key], params.inspection_of(source.name)
         is_full = destination.messages == behavior.settings.max_length
         transfers[source.name] = Transfer(
             destination,
@@ -179,7 +179,7 @@ class MoveRun:
             )
         transfers = self._check_risks(pairs, started)
         sources = [source for source, _destination in pairs if source.name not in self._failed]
-        consumers = self._record_use(sources, transfers, started)
+        consumers = self._record_baselines(sources, transfers, started)
         has_started = self._start_shovels(sources, transfers, started)
         self._progress.observe(
             left=unknown + sum(source.messages or 0 for source in sources),
@@ -244,8 +244,8 @@ class MoveRun:
         """Fail the queues that have a risk that was not accepted, and return the transfers."""
         pairs = [
             (
-                _lower_bound(source, has_shovel=self._shovels[source.name].name in started),
-                _lower_bound(destination, has_shovel=False),
+                _with_minimum_counts(source, has_shovel=self._shovels[source.name].name in started),
+                _with_minimum_counts(destination, has_shovel=False),
             )
             for source, destination in pairs
         ]
@@ -253,13 +253,15 @@ class MoveRun:
         publishers = lossy_publishers(self._link)
         for source, _destination in pairs:
             name = source.name
-            alterations = alteration_risks(self._link.source, [source], {name: Contents()}, publishers)
+            alterations = alteration_risks(
+                self._link.source, [source], {name: InspectionResult()}, publishers
+            )
             reason = risk_refusal([*preflight(transfers[name]), *alterations], self._params)
             if reason and name not in self._failed:
                 self._fail(name, reason)
         return transfers
 
-    def _record_use(
+    def _record_baselines(
         self, sources: Sequence[Queue], transfers: Mapping[str, Transfer], started: frozenset[str]
     ) -> int:
         """Record the initial counts for the final loss check. Return the source queues' consumer count."""
@@ -277,7 +279,7 @@ class MoveRun:
             self._baselines[name] = {
                 **baseline,
                 "backlog": 0 if consumers else baseline["backlog"],
-                "destination": note_consumers(baseline["destination"], destination),
+                "destination": record_consumer_presence(baseline["destination"], destination),
             }
         return total
 
@@ -316,7 +318,7 @@ class MoveRun:
         return has_started
 
 
-def _lower_bound(queue: Queue, *, has_shovel: bool) -> Queue:
+def _with_minimum_counts(queue: Queue, *, has_shovel: bool) -> Queue:
     """Return ``queue`` with its minimum possible counts, so that an unknown size does not stop the move."""
     # A running shovel's unacknowledged messages may be in the destination already.
     if has_shovel and queue.messages != queue.ready:
@@ -341,7 +343,9 @@ def _moved_queues(cluster: Cluster, vhost: str, result: Mapping[str, Any]) -> di
     return {queue.name: queue for queue in queues}
 
 
-def count_arrivals(link: ShovelLink, params: MoveParameters, result: Mapping[str, Any]) -> Iterator[Tally]:
+def count_moved_messages(
+    link: ShovelLink, params: MoveParameters, result: Mapping[str, Any]
+) -> Iterator[CountComparison]:
     """Compare the growth of each destination with the number of messages that its shovel transferred."""
     sources = _moved_queues(link.source, link.source_vhost, result)
     destinations = _moved_queues(link.target, link.target_vhost, result)
@@ -358,14 +362,14 @@ def count_arrivals(link: ShovelLink, params: MoveParameters, result: Mapping[str
         # The counters are absent at first, and a leader change resets them.
         if transferred <= 0:
             transferred = 0 if name in result["failed"] else baseline["backlog"]
-            is_upper_bound = params.contents_of(name).has_expiration or bool(
+            is_upper_bound = params.inspection_of(name).has_expiration or bool(
                 source and source.ttl is not None
             )
         transfer = Transfer(destination, after[destination.key], transferred, source=source)
-        yield count_retained(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
+        yield compare_destination_depth(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
 
 
-def find_leftovers(link: ShovelLink, result: Mapping[str, Any]) -> Iterator[str]:
+def describe_incomplete_moves(link: ShovelLink, result: Mapping[str, Any]) -> Iterator[str]:
     """Yield a sentence for each queue that did not move completely."""
     for name, reason in result["failed"].items():
         yield _("%(queue)s was not moved completely. %(reason)s") % {"queue": name, "reason": reason}

@@ -39,7 +39,7 @@ _ANONYMOUS_PUBLISHER: Final = ClientPublisher("")
 
 
 @dataclass(slots=True)
-class Contents:
+class InspectionResult:
     """A summary of a queue's messages, used to check that moving them to another queue loses nothing."""
 
     inspected: int = 0
@@ -56,7 +56,7 @@ class Contents:
     """True if the inspection ended at a message that RabbitMQ cannot deliver over AMQP 0-9-1."""
 
     @classmethod
-    def of(cls, stored: Mapping[str, Any], name: str) -> Contents:
+    def of(cls, stored: Mapping[str, Any], name: str) -> InspectionResult:
         """Load the saved summary of the messages in queue ``name`` (their priorities, expiration and size).
 
         ``stored`` is the JSON parameters or progress of the operation that moves the queue. The summary is
@@ -82,21 +82,21 @@ class Contents:
 class InspectedParameters(TransferParameters):
     """The parameters of an operation that reads a queue's messages in advance to check that moving them is safe."""
 
-    contents: Internal[dict[str, Contents]] = Field(
+    contents: Internal[dict[str, InspectionResult]] = Field(
         default={}, description="Result of the inspection, by queue name."
     )
 
-    def contents_of(self, name: str) -> Contents:
-        return self.contents.get(name, Contents())
+    def inspection_of(self, name: str) -> InspectionResult:
+        return self.contents.get(name, InspectionResult())
 
 
-def as_json(contents: Mapping[str, Contents]) -> dict[str, Any]:
+def as_json(contents: Mapping[str, InspectionResult]) -> dict[str, Any]:
     return {name: asdict(entry) for name, entry in contents.items()}
 
 
-def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Contents]:
+def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, InspectionResult]:
     """Read the message properties of each queue where that is harmless. ``queues`` must have exact counts."""
-    contents = {queue.name: Contents(is_complete=queue.messages == 0) for queue in queues}
+    contents = {queue.name: InspectionResult(is_complete=queue.messages == 0) for queue in queues}
     filled = [queue for queue in queues if queue.ready]
     if not filled:
         return contents
@@ -129,7 +129,7 @@ def _can_requeue(queue: Queue, behavior: QueueBehavior) -> bool:
     )
 
 
-def _consume(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[None]:
+def _consume(cluster: Cluster, queue: Queue, contents: InspectionResult) -> Generator[None]:
     try:
         client = cluster.connector(vhost=queue.vhost)()
     except ClusterError as error:  # The plan reports the queue as not inspected.
@@ -139,7 +139,7 @@ def _consume(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[No
         yield from consume_and_requeue(client, queue, contents)
 
 
-def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[None]:
+def _browse(cluster: Cluster, queue: Queue, contents: InspectionResult) -> Generator[None]:
     position: int | None = 0
     while position is not None:
         page = cluster.messages().peek(queue.key, first=position, count=BATCH_SIZE, max_bytes=0)
@@ -150,7 +150,7 @@ def _browse(cluster: Cluster, queue: Queue, contents: Contents) -> Generator[Non
         yield
 
 
-def consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) -> Iterator[None]:
+def consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionResult) -> Iterator[None]:
     """Add the ready messages of a classic queue to ``contents``, yielding after each batch, and requeue them.
 
     They keep their order and are marked as redelivered. A caller that stops early must close ``client``. A message
@@ -162,7 +162,7 @@ def consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) ->
         contents.has_unconvertible = True
 
 
-def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) -> Iterator[None]:
+def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionResult) -> Iterator[None]:
     ready = queue.ready or 0
     # Without statistics the size of the messages is unknown until the first batch has been read.
     size = (queue.bytes or 0) // (queue.messages or 1) or BATCH_BYTES // 10
@@ -187,7 +187,7 @@ def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: Contents) -
 def alteration_risks(
     cluster: Cluster,
     queues: Iterable[Queue],
-    contents: Mapping[str, Contents],
+    contents: Mapping[str, InspectionResult],
     publishers: Sequence[Endpoint],
 ) -> Iterator[Risk]:
     """Yield a warning for each queue whose messages could lose properties when moved over AMQP 0-9-1.
@@ -210,7 +210,7 @@ def alteration_risks(
             yield Risk("alteration", text % {**values, "clients": format_names(clients)})
 
 
-def describe_inspection(cluster: Cluster, contents: Mapping[str, Contents]) -> Iterator[str]:
+def describe_inspection(cluster: Cluster, contents: Mapping[str, InspectionResult]) -> Iterator[str]:
     """Yield a notice for the operation's preview if reading the messages has marked them as redelivered."""
     if cluster.messages().peek_requeues and any(
         entry.inspected or entry.has_unconvertible for entry in contents.values()
@@ -220,11 +220,11 @@ def describe_inspection(cluster: Cluster, contents: Mapping[str, Contents]) -> I
         )
 
 
-def unconvertible_notice(contents: Mapping[str, Contents]) -> str:
+def unconvertible_notice(contents: Mapping[str, InspectionResult]) -> str:
     """Return an explanation and a remedy for the queues that cannot be read over AMQP 0-9-1, or ``""``."""
     names = [name for name, entry in contents.items() if entry.has_unconvertible]
     return describe_unconvertible(format_names(names)) if names else ""
 
 
-def uninspected(contents: Mapping[str, Contents]) -> list[str]:
+def uninspected_queue_names(contents: Mapping[str, InspectionResult]) -> list[str]:
     return [name for name, entry in contents.items() if not entry.is_complete and not entry.has_unconvertible]

@@ -25,7 +25,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.bulk import (
     Action,
     BulkOperation,
-    Effect,
+    QueueActionResult,
     QueuesParameters,
     describe_queues,
     lookup_queues,
@@ -179,9 +179,9 @@ class Purge(BulkOperation[QueuesParameters]):
         return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved)
 
     def prepare_action(self, cluster: Cluster, params: QueuesParameters) -> Action:
-        def purge(key: QueueKey) -> Effect:
+        def purge(key: QueueKey) -> QueueActionResult:
             count = cluster.topology().purge(key)
-            return Effect(count, evidence=count)
+            return QueueActionResult(count, evidence=count)
 
         return purge
 
@@ -242,11 +242,11 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         topology, histories = cluster.topology(), cluster.histories()
         with_history = histories.limits_by_queue() if histories is not None else {}
 
-        def delete(key: QueueKey) -> Effect:
+        def delete(key: QueueKey) -> QueueActionResult:
             count = topology.delete_queue(key, if_empty=params.if_empty, if_unused=params.if_unused)
             if histories is not None and key in with_history:
                 histories.disable(key)
-            return Effect(count, evidence=count)
+            return QueueActionResult(count, evidence=count)
 
         return delete
 
@@ -373,8 +373,8 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
         return Plan(tuple(lines), tuple(warnings), basis, resolved)
 
     def prepare_action(self, cluster: Cluster, params: TransferLeadershipParameters) -> Action:
-        def transfer(key: QueueKey) -> Effect:
-            return Effect(evidence=cluster.transfer_leadership(*key, params.target).source)
+        def transfer(key: QueueKey) -> QueueActionResult:
+            return QueueActionResult(evidence=cluster.transfer_leadership(*key, params.target).source)
 
         return transfer
 

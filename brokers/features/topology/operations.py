@@ -38,7 +38,7 @@ from brokers.framework.operations.parameters import (
     QueueParameters,
     VHostParameters,
 )
-from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, still_exists
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, Access
@@ -228,7 +228,7 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
     def verify_result(
         self, cluster: Cluster, params: ExchangeParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.name, _find_exchange(cluster, params))
+        return verify_deleted(params.name, _find_exchange(cluster, params))
 
 
 def _delayed_loss_warning(messages: int | None) -> str:
@@ -335,7 +335,7 @@ class Unbind(TopologyOperation[BindingParameters]):
     def verify_result(
         self, cluster: Cluster, params: BindingParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(self.target(params), _find_binding(cluster, params))
+        return verify_deleted(self.target(params), _find_binding(cluster, params))
 
 
 MAX_LISTED_NAMES: Final = 5
@@ -518,7 +518,7 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
     def verify_result(
         self, cluster: Cluster, params: PolicyParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
+        return verify_deleted(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
 
 
 MAX_BATCH_MESSAGES: Final = 2000

@@ -17,7 +17,7 @@ from brokers.framework.operations.bulk import (
     MAX_BULK_QUEUES,
     Action,
     BulkOperation,
-    Effect,
+    QueueActionResult,
     QueuesParameters,
     describe_queues,
     lookup_queues,
@@ -110,7 +110,7 @@ class PauseQueues(TrafficControlOperation[PauseParameters]):
     def prepare_action(self, cluster: Cluster, params: PauseParameters) -> Action:
         control = cluster.traffic_control()
 
-        def pause(key: QueueKey) -> Effect:
+        def pause(key: QueueKey) -> QueueActionResult:
             queue = control.pause(
                 key,
                 by=params.paused_by,
@@ -118,7 +118,7 @@ class PauseQueues(TrafficControlOperation[PauseParameters]):
                 duration_s=params.duration,
                 resume_rate=params.resume_rate,
             )
-            return Effect(evidence=_gate_of(queue).paused_until)
+            return QueueActionResult(evidence=_gate_of(queue).paused_until)
 
         return pause
 
@@ -210,12 +210,12 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
     def prepare_action(self, cluster: Cluster, params: ResumeParameters) -> Action:
         control = cluster.traffic_control()
 
-        def resume(key: QueueKey) -> Effect:
+        def resume(key: QueueKey) -> QueueActionResult:
             # The rate limit must be in force before the breaker releases the backlog.
             queue = control.resume(key, params.delivery_rate)
             if queue.is_breaker_open and not params.keep_breaker:
                 control.reset_breaker(key)
-            return Effect(evidence=_gate_of(queue).resume_rate)
+            return QueueActionResult(evidence=_gate_of(queue).resume_rate)
 
         return resume
 

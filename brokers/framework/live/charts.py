@@ -19,7 +19,7 @@ from brokers.framework.live.history import SAMPLE_INTERVAL_S, WINDOW_S, RecentSa
 
 WIDTH: Final = 600
 HEIGHT: Final = 100
-MIN_TOP: Final = 10.0
+MIN_Y_AXIS_LIMIT: Final = 10.0
 _MAX_INTERPOLATION_GAP_S: Final = 1.6 * SAMPLE_INTERVAL_S
 """Across a longer gap between samples, the value is drawn as constant instead of interpolated."""
 
@@ -136,7 +136,7 @@ def build_chart(
     """
     samples = list(history or ())
     all_values = (get_value(sample) for sample in samples for _, _, get_value in curves)
-    top = round_up(max((MIN_TOP, *(value for value in all_values if not math.isnan(value)))))
+    top = round_up(max((MIN_Y_AXIS_LIMIT, *(value for value in all_values if not math.isnan(value)))))
     axes = Axes(now - WINDOW_S, now, top)
     lines = []
     times = ""

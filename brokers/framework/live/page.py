@@ -67,7 +67,7 @@ class Rows:
 
 
 @dataclass(frozen=True, slots=True)
-class Appended:
+class AppendOnlyList:
     """A list that only grows at one end, of which only the new items are sent.
 
     ``items`` are (ascending number, HTML) pairs. ``template`` receives the HTML as ``appended``. The browser gets
@@ -161,7 +161,7 @@ class Page:
         """Return the parts of the page that update live."""
         return map(Part, self.partials)
 
-    def appended(self, context: Context) -> Appended | None:
+    def appended(self, context: Context) -> AppendOnlyList | None:
         """Return the page's growing list, if it has one."""
         return None
 
@@ -406,7 +406,7 @@ class Renderer:
         self._sent[part.template] = html
         return html
 
-    def _render_appended(self, appended: Appended, *, is_resync: bool) -> str:
+    def _render_appended(self, appended: AppendOnlyList, *, is_resync: bool) -> str:
         items = [html for number, html in appended.items if is_resync or number > self._last_appended]
         # A resynchronization goes to some subscribers only. The others still need its new items.
         if items and not is_resync:

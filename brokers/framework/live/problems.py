@@ -94,16 +94,16 @@ def health_problems(health: Health) -> Iterator[Problem]:
     for vhost in health.stopped_vhosts[:MAX_NAMES]:
         text = _("Virtual host {vhost} is stopped on {nodes}.")
         yield Problem(text.format(vhost=vhost.name, nodes=_format_names(vhost.nodes)), "nodes")
-    if names := _names_of_down(health.shovels):
+    if names := _format_down_link_names(health.shovels):
         yield Problem(_("Shovels down: {names}.").format(names=names), "links")
-    if names := _names_of_down(health.federation_links):
+    if names := _format_down_link_names(health.federation_links):
         yield Problem(_("Federation upstreams with links down: {names}.").format(names=names), "links")
     for check, reason in health.unreadable.items():
         text = _("{check} could not be checked. {reason}").format(check=CHECK_LABELS[check], reason=reason)
         yield Problem(text, "links" if check in LINK_CHECKS else "nodes")
 
 
-def _names_of_down(links: Sequence[Link]) -> str:
+def _format_down_link_names(links: Sequence[Link]) -> str:
     return _format_names(list(dict.fromkeys(link.label for link in links if link.is_down)))
 
 

@@ -45,7 +45,7 @@ MAX_COUNTED_QUEUES: Final = 20
 MAX_RECHECKS_PER_STEP: Final = 1000
 STATISTICS_TIMEOUT_S: Final = 15.0
 """Time to wait for a change to appear in a queue's statistics, if the broker has no more current source."""
-MANY_SUFFIX: Final = "-many"
+BACKGROUND_TYPE_SUFFIX: Final = "-many"
 
 
 @dataclass(slots=True)
@@ -57,14 +57,14 @@ class Progress:
     failed: list[list[str]] = field(default_factory=list)
     """The name and the error of each queue for which the broker rejected the request."""
     unconfirmed: list[list[Any]] = field(default_factory=list)
-    """The key and the ``Effect.evidence`` of each queue on which the change is not visible yet."""
+    """The key and the ``QueueActionResult.evidence`` of each queue on which the change is not visible yet."""
 
     @classmethod
     def restore(cls, stored: Mapping[str, Any]) -> Progress:
         return cls(**{name: deepcopy(stored[name]) for name in cls.__match_args__ if name in stored})
 
 
-class Effect(NamedTuple):
+class QueueActionResult(NamedTuple):
     """The result of applying a bulk operation, such as a purge, to one of its queues."""
 
     messages: int = 0
@@ -72,7 +72,7 @@ class Effect(NamedTuple):
     """A JSON value that ``BulkOperation.check`` needs in order to recognize the change."""
 
 
-Action = Callable[[QueueKey], Effect]
+Action = Callable[[QueueKey], QueueActionResult]
 
 
 class QueuesParameters(Parameters):
@@ -176,7 +176,7 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
     def __init__(self, inner: BulkOperation[Queues]) -> None:
         self.inner = inner
         self.parameter_model = inner.parameter_model
-        self.name = inner.name + MANY_SUFFIX  # type: ignore[misc]  # set per instance, from ``inner``
+        self.name = inner.name + BACKGROUND_TYPE_SUFFIX  # type: ignore[misc]  # set per instance, from ``inner``
         self.title = inner.title  # type: ignore[misc]  # set per instance
         self.access = inner.access  # type: ignore[misc]  # set per instance
 

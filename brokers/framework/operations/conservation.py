@@ -1,8 +1,8 @@
 """Checks that operations that copy or move messages (redrive, replay, restore, move) lose none of them.
 
 Before the operation, ``preflight`` predicts from ``Transfer`` records whether a destination queue could drop or
-reorder messages. Afterward, ``reconcile`` compares the expected and the actual counts in ``Tally`` records. The
-rules about length limits, TTL, delivery limits and priorities are in this module only.
+reorder messages. Afterward, ``reconcile`` compares the expected and the actual counts in ``CountComparison``
+records. The rules about length limits, TTL, delivery limits and priorities are in this module only.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Transfer:
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
+class CountComparison:
     """The expected and the actual number of messages in one destination queue after a transfer."""
 
     queue: str
@@ -93,7 +93,9 @@ class MessageTransfer(BackgroundOperation[P]):
         """Describe the messages that a run with the planned ``params`` would carry. Raises ``ClusterError``."""
 
     @abstractmethod
-    def tallies(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[Tally]:
+    def compare_counts(
+        self, cluster: Cluster, params: P, result: Mapping[str, Any]
+    ) -> Iterable[CountComparison]:
         """Read the final counts back from the clusters. Raises ``ClusterError``."""
 
     def other_problems(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
@@ -106,7 +108,11 @@ class MessageTransfer(BackgroundOperation[P]):
 
     @final
     def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
-        counts = [problem for tally in self.tallies(cluster, params, result) for problem in reconcile(tally)]
+        counts = [
+            problem
+            for comparison in self.compare_counts(cluster, params, result)
+            for problem in reconcile(comparison)
+        ]
         return [*counts, *self.other_problems(cluster, params, result)]
 
 
@@ -146,7 +152,7 @@ def conversion_notice(messages: int) -> str:
     )
 
 
-def recount_bounded(
+def recount_length_limited_queues(
     cluster: Cluster,
     queues: Sequence[Queue],
     behaviors: Mapping[QueueKey, QueueBehavior],
@@ -188,14 +194,14 @@ def baseline_of(queue: Queue) -> Baseline:
     )
 
 
-def note_consumers(baseline: Baseline, queue: Queue) -> Baseline:
+def record_consumer_presence(baseline: Baseline, queue: Queue) -> Baseline:
     """Return ``baseline`` with ``had_consumers`` set if the destination ``queue`` has consumers now."""
     return {**baseline, "had_consumers": baseline["had_consumers"] or bool(queue.consumers)}
 
 
-def count_retained(
+def compare_destination_depth(
     transfer: Transfer, baseline: Baseline, *, is_upper_bound: bool = False, is_locked: bool = False
-) -> Tally:
+) -> CountComparison:
     """Compare the depth of a destination before and after it confirmed ``transfer.messages`` messages.
 
     ``transfer`` has the counts and the behavior that the broker reports afterwards, so the result does not depend
@@ -204,9 +210,9 @@ def count_retained(
     """
     queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages or 0
     name, depth = queue_name(*queue.key), _depth(queue)
-    conserved = Tally(name, sent, sent)
+    conserved = CountComparison(name, sent, sent)
     # A queue drops its oldest messages first, so those that it already held are part of the count.
-    shortfall = Tally(name, baseline["depth"] + sent, depth)
+    shortfall = CountComparison(name, baseline["depth"] + sent, depth)
     if not sent or (depth is not None and depth >= shortfall.expected) or _was_consumed(queue, baseline):
         return conserved
     before = replace(queue, messages=baseline["depth"], bytes=baseline["bytes"])
@@ -249,20 +255,20 @@ def _has_no_removals(queue: Queue, baseline: Baseline) -> bool:
     )
 
 
-def reconcile(tally: Tally) -> Iterator[str]:
-    """Yield a sentence if ``tally`` shows missing messages."""
-    values = {"queue": tally.queue, "expected": f"{tally.expected:,}"}
-    if tally.arrived is None:
+def reconcile(comparison: CountComparison) -> Iterator[str]:
+    """Yield a sentence if ``comparison`` shows missing messages."""
+    values = {"queue": comparison.queue, "expected": f"{comparison.expected:,}"}
+    if comparison.arrived is None:
         yield (
             _("%(queue)s: the messages that arrived could not be counted (expected: %(expected)s).") % values
         )
-    elif tally.arrived < tally.expected:
-        values["missing"] = f"{tally.expected - tally.arrived:,}"
-        if tally.possible_cause:
+    elif comparison.arrived < comparison.expected:
+        values["missing"] = f"{comparison.expected - comparison.arrived:,}"
+        if comparison.possible_cause:
             yield _(
                 "%(queue)s: up to %(missing)s of %(expected)s messages are missing. The queue may have dropped "
                 "them (%(cause)s), but the counts cannot distinguish that from messages that were consumed."
-            ) % {**values, "cause": tally.possible_cause}
+            ) % {**values, "cause": comparison.possible_cause}
         else:
             yield _("%(queue)s: %(missing)s of %(expected)s messages are missing.") % values
 

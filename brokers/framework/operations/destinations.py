@@ -20,13 +20,13 @@ from brokers.adapters.types import Queue, QueueKey
 from brokers.framework.operations.base import Job, refuse_if
 from brokers.framework.operations.conservation import (
     Baseline,
-    Tally,
+    CountComparison,
     Transfer,
     baseline_of,
-    count_retained,
-    note_consumers,
+    compare_destination_depth,
     preflight,
-    recount_bounded,
+    record_consumer_presence,
+    recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
 from brokers.framework.operations.risks import risk_refusal
@@ -41,7 +41,7 @@ RECHECK_BACKOFF_FACTOR: Final = 4
 KEY_ROUTED_TYPES: Final = frozenset({"direct", "fanout", "topic"})
 
 
-class Load(TypedDict):
+class MessageVolume(TypedDict):
     """The messages that one queue receives. A plan stores these by queue name in ``params.destinations``."""
 
     messages: int
@@ -54,7 +54,7 @@ class DestinationParameters(TransferParameters, QueueParameters):
     """The parameters of an operation that publishes messages of one queue to other queues."""
 
     count: Internal[int] = Field(default=0, description="Number of selected messages.")
-    destinations: Internal[dict[str, Load]] = Field(
+    destinations: Internal[dict[str, MessageVolume]] = Field(
         default={}, description="Expected load of each destination queue."
     )
     returns_to: Internal[list[str]] = Field(
@@ -93,9 +93,9 @@ class Sample:
         """True if the properties of all messages are known."""
         return self.summary.inspected >= self.total
 
-    def load(self, keys: Collection[str], *, is_exact: bool = True) -> Load:
+    def volume(self, keys: Collection[str], *, is_exact: bool = True) -> MessageVolume:
         """Return the messages and bytes for a queue that receives ``keys``, plus all uninspected messages."""
-        return Load(
+        return MessageVolume(
             messages=sum(self.counts[key] for key in keys) + self.uninspected,
             bytes=sum(self.sizes[key] for key in keys) + max(0, self._total_bytes - self.sizes.total()),
             is_exact=is_exact,
@@ -103,18 +103,18 @@ class Sample:
 
     def with_key(self, key: str) -> Sample:
         """Return the whole selection as if it were inspected and every message had ``key``."""
-        load, merged = self.load(self.counts), MessageSummary()
-        merged.counts[key], merged.sizes[key] = load["messages"], load["bytes"]
-        return Sample(self.total, merged, load["bytes"])
+        volume, merged = self.volume(self.counts), MessageSummary()
+        merged.counts[key], merged.sizes[key] = volume["messages"], volume["bytes"]
+        return Sample(self.total, merged, volume["bytes"])
 
-    def loads_by_key(self, more_queues: Iterable[str] = ()) -> dict[str, Load]:
+    def volumes_by_key(self, more_queues: Iterable[str] = ()) -> dict[str, MessageVolume]:
         """Return the messages and bytes per queue, if each key is a queue name.
 
         ``more_queues`` are other queues that may receive uninspected messages.
         """
         names = {*self.counts, *(more_queues if self.uninspected else ())} - {""}
         is_exact = not self.uninspected or len(names) == 1
-        return {name: self.load([name], is_exact=is_exact) for name in sorted(names)}
+        return {name: self.volume([name], is_exact=is_exact) for name in sorted(names)}
 
     def warnings(self, cluster: Cluster) -> Iterator[str]:
         if self.summary.has_deduplication_header:
@@ -128,10 +128,12 @@ class Sample:
             yield _("The run stops at the first message that would be altered, unless you accept that risk.")
 
 
-def loads_through(cluster: Cluster, vhost: str, exchange: str, sample: Sample) -> dict[str, Load]:
+def predict_routed_volumes(
+    cluster: Cluster, vhost: str, exchange: str, sample: Sample
+) -> dict[str, MessageVolume]:
     """Return the messages and bytes per queue that ``exchange`` routes to. ``sample`` is keyed by routing key."""
     if not exchange:
-        return sample.loads_by_key()
+        return sample.volumes_by_key()
     topology = cluster.topology()
     queues, exchange_types = _reachable(topology, vhost, exchange)
     if (histories := cluster.histories()) is not None:
@@ -141,9 +143,9 @@ def loads_through(cluster: Cluster, vhost: str, exchange: str, sample: Sample) -
     if queues and exchange_types <= KEY_ROUTED_TYPES:
         routed = _keys_by_queue(topology, vhost, exchange, sample.counts)
     if routed is None:
-        return {name: sample.load(sample.counts, is_exact=False) for name in sorted(queues)}
-    loads = {name: sample.load(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)}
-    return {name: load for name, load in loads.items() if load["messages"]}
+        return {name: sample.volume(sample.counts, is_exact=False) for name in sorted(queues)}
+    volumes = {name: sample.volume(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)}
+    return {name: volume for name, volume in volumes.items() if volume["messages"]}
 
 
 def _keys_by_queue(
@@ -188,11 +190,13 @@ def _bindings_from(topology: Topology, vhost: str, exchange: str) -> list[Bindin
     return all_rows(lambda query: topology.bindings(vhost, source=exchange, query=query))
 
 
-def destination_params(loads: Mapping[str, Load], sample: Sample, origins: Iterable[str]) -> dict[str, Any]:
+def destination_params(
+    volumes: Mapping[str, MessageVolume], sample: Sample, origins: Iterable[str]
+) -> dict[str, Any]:
     """Return the parameters that ``Destinations`` reads. ``origins`` are destinations that held the messages."""
     return {
-        "destinations": dict(loads),
-        "returns_to": sorted(loads.keys() & set(origins)),
+        "destinations": dict(volumes),
+        "returns_to": sorted(volumes.keys() & set(origins)),
         "priorities": sorted(sample.summary.priorities) if sample.is_complete else None,
     }
 
@@ -204,7 +208,7 @@ class Destinations:
         self._cluster = cluster
         self._vhost = vhost
         self._params = params
-        self._loads: Mapping[str, Load] = params.destinations
+        self._volumes: Mapping[str, MessageVolume] = params.destinations
         self._next_check = 0.0
         self._baselines: dict[str, Baseline] = {}
 
@@ -230,15 +234,17 @@ class Destinations:
         source = self._cluster.queue(self._params.vhost, self._params.name)
         behaviors = self._cluster.topology().behaviors([source, *queues])
         transfers, priorities = [], self._params.priorities
-        copies = sum(load["messages"] for load in self._loads.values())
-        for queue in recount_bounded(self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes):
-            load, behavior = self._loads[queue.name], behaviors[queue.key]
+        copies = sum(volume["messages"] for volume in self._volumes.values())
+        for queue in recount_length_limited_queues(
+            self._cluster, queues, behaviors, waits_for_sizes=waits_for_sizes
+        ):
+            volume, behavior = self._volumes[queue.name], behaviors[queue.key]
             transfers.append(
                 Transfer(
                     queue,
                     behavior,
-                    load["messages"],
-                    load["bytes"],
+                    volume["messages"],
+                    volume["bytes"],
                     source=behavior if queue.name in self._params.returns_to else behaviors[source.key],
                     priorities=None if priorities is None else frozenset(priorities),
                     is_fanned_out=self._params.has_exchange and copies > self._params.count,
@@ -259,9 +265,9 @@ class Destinations:
         transfers, handled = self.transfers(waits_for_sizes=not self._next_check), count_handled()
         for queue in (transfer.destination for transfer in transfers):
             if queue.name in self._baselines:
-                self._baselines[queue.name] = note_consumers(self._baselines[queue.name], queue)
+                self._baselines[queue.name] = record_consumer_presence(self._baselines[queue.name], queue)
         remainders = [
-            _remainder(transfer, handled, self._baselines.get(transfer.destination.name))
+            _remaining_transfer(transfer, handled, self._baselines.get(transfer.destination.name))
             for transfer in transfers
         ]
         risks = [risk for remainder in remainders for risk in preflight(remainder)]
@@ -270,7 +276,7 @@ class Destinations:
         now = time.monotonic()
         self._next_check = now + max(RECHECK_INTERVAL_S, RECHECK_BACKOFF_FACTOR * (now - started))
 
-    def tallies(self, result: Mapping[str, Any], undelivered: int) -> Iterator[Tally]:
+    def compare_counts(self, result: Mapping[str, Any], undelivered: int) -> Iterator[CountComparison]:
         """Count the messages that each destination retained.
 
         ``undelivered`` messages were not sent. Their destinations are unknown, so they are subtracted from every
@@ -279,13 +285,13 @@ class Destinations:
         transfers = self.transfers(waits_for_sizes=False)
         queues = self._cluster.recount_all([transfer.destination for transfer in transfers])
         for transfer, queue in zip(transfers, queues, strict=True):
-            load = self._loads[queue.name]
+            volume = self._volumes[queue.name]
             if baseline := result.get("baselines", {}).get(queue.name):
-                sent = replace(transfer, destination=queue, messages=max(0, load["messages"] - undelivered))
-                yield count_retained(sent, baseline, is_upper_bound=not load["is_exact"])
+                sent = replace(transfer, destination=queue, messages=max(0, volume["messages"] - undelivered))
+                yield compare_destination_depth(sent, baseline, is_upper_bound=not volume["is_exact"])
 
     def _existing_queues(self) -> list[Queue]:
-        keys: list[QueueKey] = [(self._vhost, name) for name in self._loads]
+        keys: list[QueueKey] = [(self._vhost, name) for name in self._volumes]
         if len(keys) > MAX_SINGLE_LOOKUPS:
             listed = {queue.key: queue for queue in self._cluster.snapshot().queues}
             return [listed[key] for key in keys if key in listed]
@@ -293,7 +299,7 @@ class Destinations:
         return [queue for key in keys if (queue := self._cluster.find_queue(*key))]
 
 
-def _remainder(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
+def _remaining_transfer(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
     """Return the minimum that remains of ``transfer`` after ``handled`` messages were sent to any destination."""
     total, queue = transfer.messages or 0, transfer.destination
     messages = max(0, total - handled)

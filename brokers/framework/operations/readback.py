@@ -38,7 +38,7 @@ def differences(name: str, stored: object | None, expected: Mapping[str, object]
             }
 
 
-def still_exists(name: str, stored: object | None) -> Iterator[str]:
+def verify_deleted(name: str, stored: object | None) -> Iterator[str]:
     """Yield an error sentence if the object ``stored``, which should have been deleted, is not None."""
     if stored is not None:
         yield _("%s still exists, although the broker accepted the request to delete it.") % name

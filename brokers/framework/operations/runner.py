@@ -14,9 +14,9 @@ from django.utils import timezone, translation
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
-from brokers.framework.operations.bulk import MANY_SUFFIX
+from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.parameters import Parameters
-from brokers.framework.operations.verification import conclude
+from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Cluster, Operation
 from brokers.utils import trace_context
 from brokers.utils.authorization import Principal, authorize
@@ -35,7 +35,7 @@ class AlreadyInProgress(RequestRejected):
     """An operation of the same type is already in progress on the same target."""
 
 
-class KeyReused(RequestRejected):
+class IdempotencyKeyReused(RequestRejected):
     """An idempotency key was sent again with a different request."""
 
 
@@ -126,14 +126,14 @@ def find_by_idempotency_key(
 ) -> Operation | None:
     """Return the operation that ``created_by`` started earlier with the idempotency key ``request``, if any.
 
-    Raises ``KeyReused`` if that operation has another type or cluster, and ``AccessDenied`` if the principal of
-    ``cluster`` could not start it now.
+    Raises ``IdempotencyKeyReused`` if that operation has another type or cluster, and ``AccessDenied`` if the
+    principal of ``cluster`` could not start it now.
     """
     operation = Operation.objects.filter(created_by=created_by, request=request).first() if request else None
     if operation is None:
         return None
-    if operation.cluster_id != cluster.pk or operation.kind.removesuffix(MANY_SUFFIX) != kind.name:
-        raise KeyReused(
+    if operation.cluster_id != cluster.pk or operation.kind.removesuffix(BACKGROUND_TYPE_SUFFIX) != kind.name:
+        raise IdempotencyKeyReused(
             _("The idempotency key %r was used for a different operation. Send a new key.") % request
         )
     cluster.authorize(requirements_of(operation))
@@ -162,7 +162,7 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
 
     try:
         cluster, params = operation.cluster.adapter(), kind.load(operation.params)
-        outcome = conclude(kind, cluster, params, kind.run(cluster, params, report))
+        outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
     except ClusterError as error:
         operation.state, operation.error = Operation.State.FAILED, str(error)
         span.set_error(str(error))

@@ -32,7 +32,7 @@ class Outcome:
     error: str = ""
 
 
-def conclude(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> Outcome:
+def verify_outcome(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> Outcome:
     """Verify the ``result`` of a finished run. This is the only way for an operation to reach the state ``DONE``.
 
     All discrepancies are stored in ``result["problems"]``. They make the operation partial if its type allows

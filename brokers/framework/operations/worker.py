@@ -22,7 +22,7 @@ from kombu.exceptions import OperationalError
 from brokers.adapters.errors import ClusterError
 from brokers.framework.operations import OPERATION_TYPES, background_type_names
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
-from brokers.framework.operations.verification import conclude
+from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
 from brokers.utils import leases, trace_context
 from brokers.utils.translatable import gettext as _
@@ -343,7 +343,9 @@ class _Attempt:
 
     def _finish(self, result: Mapping[str, Any]) -> None:
         operation = self._operation
-        outcome = conclude(self._kind, operation.cluster.adapter(), self._kind.load(operation.params), result)
+        outcome = verify_outcome(
+            self._kind, operation.cluster.adapter(), self._kind.load(operation.params), result
+        )
         self._write(
             state=outcome.state,
             result=outcome.result,

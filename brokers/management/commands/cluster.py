@@ -189,7 +189,7 @@ class Command(StandaloneCommand):
         from brokers.adapters.embedded.cluster import EmbeddedCluster
         from brokers.adapters.errors import ClusterError
         from brokers.features.nodes.operations.disk_damage import SalvageQueue, plan_salvage
-        from brokers.framework.operations.verification import conclude
+        from brokers.framework.operations.verification import verify_outcome
 
         kind, cluster = SalvageQueue(), EmbeddedCluster(home)
         params = kind.load({name: options[name] for name in ("vhost", "name", "delayed", "force")})
@@ -201,7 +201,7 @@ class Command(StandaloneCommand):
                     "Nothing was changed. To accept the loss, run this command again with --yes."
                 )
                 return
-            outcome = conclude(kind, cluster, params, kind.run(cluster, params, lambda *_: None))
+            outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, lambda *_: None))
         except ClusterError as error:
             raise CommandError(str(error)) from error
         if outcome.error:

@@ -12,7 +12,7 @@ from typing import Final
 
 from monitoring.models import Rule
 from monitoring.timeseries.buckets import Points
-from monitoring.timeseries.live import MAXIMUM_METRICS, SUMMED_METRICS, TRAFFIC_CONTROL_METRICS
+from monitoring.timeseries.live import METRICS_AGGREGATED_BY_MAX, SUMMED_METRICS, TRAFFIC_CONTROL_METRICS
 
 NEVER: Final = math.inf
 """The forecast time for a metric whose current trend never reaches the limit."""
@@ -41,13 +41,15 @@ _KNOWN_WHEN_UNREACHABLE: Final = (
     "archive_lag",
 )
 """Metrics that are valid for an unreachable cluster."""
-_OPTIONAL: Final = {
+_OPTIONAL_METRICS: Final = {
     "queue": ("oldest_age", "utilisation", "limit_share", "consumers", *TRAFFIC_CONTROL_METRICS),
     "node": ("certificate_days", "elections"),
     "cluster": (*_KNOWN_WHEN_UNREACHABLE, "replica_lag", "replica_lag_bytes", "replica_lag_seconds"),
 }
 """Metrics that a subject omits when they do not apply, such as the age of the oldest message of an empty queue."""
-_FROM_STATISTICS: Final = frozenset((*SUMMED_METRICS, *MAXIMUM_METRICS)).difference(_KNOWN_WITHOUT_LEADER)
+_FROM_STATISTICS: Final = frozenset((*SUMMED_METRICS, *METRICS_AGGREGATED_BY_MAX)).difference(
+    _KNOWN_WITHOUT_LEADER
+)
 
 
 def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
@@ -58,7 +60,7 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
     if kind == "queue":
         if metric in _KNOWN_WITHOUT_LEADER:
             return True
-        is_absent_by_design = metric in _OPTIONAL[kind] and ("depth" in values or "ready" in values)
+        is_absent_by_design = metric in _OPTIONAL_METRICS[kind] and ("depth" in values or "ready" in values)
         return values.get("has_leader", 1.0) > 0 and (metric in values or is_absent_by_design)
     if kind == "node":
         is_available = values.get("up", 1.0) > 0 or metric in ("up", "data_loss")
@@ -68,7 +70,7 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
         ) and not is_lower_bound(values, metric)
     else:
         return True
-    return is_available and (metric in values or metric in _OPTIONAL[kind])
+    return is_available and (metric in values or metric in _OPTIONAL_METRICS[kind])
 
 
 def is_lower_bound(values: Mapping[str, float], metric: str) -> bool:
@@ -76,7 +78,7 @@ def is_lower_bound(values: Mapping[str, float], metric: str) -> bool:
     return metric in _FROM_STATISTICS and values.get("queues_without_statistics", 0.0) > 0
 
 
-def crosses(value: float, comparison: str, threshold: float) -> bool:
+def is_beyond_threshold(value: float, comparison: str, threshold: float) -> bool:
     """Return True if ``value`` is strictly above or below ``threshold``, per ``comparison``."""
     return value > threshold if comparison == "above" else value < threshold
 
@@ -86,7 +88,7 @@ def is_met(rule: Rule, value: float, is_firing: bool) -> bool:
     threshold = rule.threshold
     if is_firing and rule.clear_threshold is not None:
         threshold = rule.clear_threshold
-    return crosses(value, rule.comparison, threshold)
+    return is_beyond_threshold(value, rule.comparison, threshold)
 
 
 def is_second_condition_met(rule: Rule, values: Mapping[str, float]) -> bool:
@@ -94,7 +96,9 @@ def is_second_condition_met(rule: Rule, values: Mapping[str, float]) -> bool:
     if not rule.only_metric:
         return True
     value = values.get(rule.only_metric)
-    return value is not None and crosses(value, rule.only_comparison or "above", rule.only_threshold or 0)
+    return value is not None and is_beyond_threshold(
+        value, rule.only_comparison or "above", rule.only_threshold or 0
+    )
 
 
 def is_suspended_by_pause(rule: Rule) -> bool:
@@ -149,7 +153,7 @@ def measure(rule: Rule, points: Points, now: float, limit: float | None = None) 
     return _seconds_until(level, slope, limit)
 
 
-def onset_of(rule: Rule, points: Points, now: float) -> float | None:
+def find_trend_start(rule: Rule, points: Points, now: float) -> float | None:
     """Return when the change that a rate rule has detected began, or None if the points do not show it.
 
     This is the last turning point of the metric relative to the threshold rate. The search goes back in time and

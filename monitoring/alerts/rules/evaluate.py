@@ -50,7 +50,7 @@ class Finding(NamedTuple):
     """The result of evaluating an alert rule for one subject, such as a node or queue.
 
     ``is_met`` is None if the result is unknown. ``is_deleted`` means that the subject no longer exists.
-    ``backlog`` is set by queue growth rules. For ``onset``, see ``condition.onset_of``. ``affected`` names
+    ``backlog`` is set by queue growth rules. For ``onset``, see ``condition.find_trend_start``. ``affected`` names
     the objects that a cluster metric counts.
     """
 

@@ -82,7 +82,7 @@ def find_causes(members: Sequence[GroupMember], now: float) -> dict[int, int]:
         if member.ended is not None:
             continue
         for cause in by_cluster.get(member.cluster, ()):
-            if cause.key != member.key and explains(cause, member):
+            if cause.key != member.key and is_cause_of(cause, member):
                 cause_keys[member.key] = cause.key
                 break
     return cause_keys
@@ -108,7 +108,7 @@ _CAUSE_RANKS: Final[Mapping[tuple[str, str], int]] = {
 }
 
 
-def explains(cause: GroupMember, effect: GroupMember) -> bool:
+def is_cause_of(cause: GroupMember, effect: GroupMember) -> bool:
     """Return True if the alert ``effect`` is a consequence of the alert ``cause``. Both are in one cluster."""
     effect_rank = _cause_rank(effect)
     rank = _cause_rank(cause)

@@ -7,7 +7,7 @@ acknowledged. It resolves when the condition has been clear for ``keep_firing``.
 Times in the future were written before the clock was set back, and are replaced by the current time. An
 unknown result changes no state, but restarts the ``keep_firing`` period.
 
-An alert that fires ``FLAP_COUNT`` times within ``FLAP_WINDOW_S`` is *flapping*. It keeps firing until its
+An alert that fires ``FLAPPING_MIN_FIRINGS`` times within ``FLAP_WINDOW_S`` is *flapping*. It keeps firing until its
 condition has been clear for ``FLAP_RECOVERY_S``, so that it notifies only once.
 """
 
@@ -21,7 +21,7 @@ from monitoring.models import Rule
 
 State = Literal["pending", "firing", "acknowledged", "resolved"]
 
-FLAP_COUNT: Final = 3
+FLAPPING_MIN_FIRINGS: Final = 3
 FLAP_WINDOW_S: Final = 600.0
 FLAP_RECOVERY_S: Final = 600.0
 """Time for which the condition of a flapping alert must stay clear before the alert resolves."""
@@ -75,7 +75,7 @@ def advance(
     if now - lifecycle.started < rule.duration:
         return lifecycle
     recent = sum(1 for at in previous_firings if now - FLAP_WINDOW_S <= at <= now)
-    return replace(lifecycle, state="firing", fired=now, flapping=recent + 1 >= FLAP_COUNT)
+    return replace(lifecycle, state="firing", fired=now, flapping=recent + 1 >= FLAPPING_MIN_FIRINGS)
 
 
 def _advance_cleared(

@@ -74,7 +74,7 @@ def alert_groups(cluster: Cluster, filters: Mapping[str, str] | None = None) -> 
     if severity := (filters or {}).get("severity"):
         top_level = top_level.filter(severity=severity)
     top_level = top_level.filter(search_filter((filters or {}).get("q", ""), "text", "subject", "rule__name"))
-    alerts = sorted(top_level[:MAX_CAUSES], key=_urgency)
+    alerts = sorted(top_level[:MAX_CAUSES], key=_urgency_sort_key)
     effects = firing_alerts(cluster).filter(cause__in=[alert.pk for alert in alerts]).order_by()
     counts = dict(effects.values_list("cause").annotate(Count("pk")))
     return [
@@ -108,7 +108,7 @@ def _top_level_filter(cluster: Cluster) -> Q:
     )
 
 
-def _urgency(alert: Alert) -> tuple[int, int, float]:
+def _urgency_sort_key(alert: Alert) -> tuple[int, int, float]:
     handled_rank = (alert.state == Alert.State.ACKNOWLEDGED) + 2 * alert.silenced
     limit_time = (alert.backlog or {}).get("full_at", math.inf)
     if alert.rule.kind == Rule.Kind.FORECAST and alert.value is not None:

@@ -21,5 +21,5 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         # Every deployment runs a collector, so hosting the demo's clients here needs no additional service.
-        with traffic.serving():
+        with traffic.run_demo_applications():
             run_until_signal(runner.run)

@@ -114,7 +114,7 @@ class ChannelTestView(ChannelView):
         return redirect("alert-channels", self.cluster.slug)
 
 
-class ChannelSwitchView(ChannelView):
+class ToggleChannelView(ChannelView):
     """Enables a channel if the POST data contains ``on``, and otherwise disables it."""
 
     requires_reauthentication = True

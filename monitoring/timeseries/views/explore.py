@@ -32,7 +32,7 @@ from monitoring.timeseries.views.selection import (
     SeriesQuery,
     parse_series_query,
 )
-from monitoring.timeseries.views.svg import Drawing, draw
+from monitoring.timeseries.views.svg import SvgChart, draw
 
 UNIT_HEADINGS: Final[dict[Unit, str | Promise]] = {
     "seconds": lazy("Time"),
@@ -53,7 +53,7 @@ class UnitChart:
     id: str
     title: str
     unit: Unit
-    drawing: Drawing
+    drawing: SvgChart
     lines: Sequence[SeriesLine]
     query: str
     """The query string for the chart's data, and for opening only this chart in Explore."""

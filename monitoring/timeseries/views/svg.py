@@ -21,7 +21,7 @@ class Curve:
 
 
 @dataclass(frozen=True, slots=True)
-class Drawing:
+class SvgChart:
     """Curves that share a time axis and a scale from zero to ``top``."""
 
     curves: Sequence[Curve]
@@ -39,7 +39,7 @@ class Drawing:
         return not any(curve.path for curve in self.curves)
 
 
-def draw(lines: Sequence[SeriesLine], query: SeriesQuery, marks: Sequence[Annotation]) -> Drawing:
+def draw(lines: Sequence[SeriesLine], query: SeriesQuery, marks: Sequence[Annotation]) -> SvgChart:
     """Draw ``lines``, which must share a unit, over the time range of ``query``."""
     max_value = max((value for line in lines for value in _known_values(line)), default=0.0)
     top = _round_up(max_value, binary=bool(lines) and lines[0].metric.unit in ("bytes", "bytes/s"))
@@ -53,7 +53,7 @@ def draw(lines: Sequence[SeriesLine], query: SeriesQuery, marks: Sequence[Annota
         for line in lines
     ]
     metric = lines[0].metric if lines else None
-    return Drawing(
+    return SvgChart(
         curves,
         format_value(top, metric) if metric is not None else "",
         format_value(top / 2, metric) if metric is not None else "",

@@ -29,7 +29,7 @@ MAX_SESSIONS_SCANNED: Final = 2000
 MAX_USER_AGENT_LENGTH: Final = 200
 
 
-def remember_origin(sender: object, request: HttpRequest, user: Any, **kwargs: Any) -> None:
+def record_session_client(sender: object, request: HttpRequest, user: Any, **kwargs: Any) -> None:
     """Record the details that let a user tell sessions apart (a receiver of ``user_logged_in``)."""
     if not hasattr(request, "session"):
         return
@@ -42,7 +42,7 @@ def remember_origin(sender: object, request: HttpRequest, user: Any, **kwargs: A
 
 def connect() -> None:
     """Connect the receiver (once, when the app is ready)."""
-    user_logged_in.connect(remember_origin, dispatch_uid="accounts.origin")
+    user_logged_in.connect(record_session_client, dispatch_uid="accounts.origin")
 
 
 @dataclass(frozen=True, slots=True)

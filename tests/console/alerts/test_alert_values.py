@@ -13,7 +13,7 @@ from brokers.adapters.health import Health, Link
 from brokers.adapters.types import Queue
 from brokers.models import Cluster
 from monitoring.alerts import actions, descriptions, writer
-from monitoring.alerts.rules.condition import onset_of
+from monitoring.alerts.rules.condition import find_trend_start
 from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.models import Alert, Channel, Notification, Route, Rule, Silence
 from monitoring.notifications import actions as notification_actions
@@ -86,7 +86,7 @@ def test_a_resolved_alert_describes_the_problem(clock: Clock, fake: FakeCluster)
 def test_an_escalation_has_the_current_value(clock: Clock, fake: FakeCluster) -> None:
     add_route("pager", after=5)
     alert = set_depth(fake, clock, 80)
-    outbox.escalate_due(clock.now)
+    outbox.enqueue_due_escalations(clock.now)
     payload = Notification.objects.get().payload
     assert payload["text"] == alert.text
     assert (payload["alert"]["value"], payload["alert"]["fired_value"]) == (80, 500)
@@ -132,7 +132,7 @@ def test_the_text_follows_a_slowing_growth(row: Cluster, fake: FakeCluster) -> N
 def test_the_onset_ignores_an_earlier_backlog() -> None:
     times = range(0, 1000, 10)
     values = [at if at < 200 else 200 + max(0, at - 700) for at in times]
-    assert onset_of(Rule(threshold=0.02, window=120), Points(list(times), values), 1000) == 700
+    assert find_trend_start(Rule(threshold=0.02, window=120), Points(list(times), values), 1000) == 700
 
 
 def test_a_new_route_is_notified_once_and_others_are_not(clock: Clock, fake: FakeCluster) -> None:
@@ -144,7 +144,7 @@ def test_a_new_route_is_notified_once_and_others_are_not(clock: Clock, fake: Fak
     assert notified(clock) == ["first", "second"]
     assert Notification.objects.get(channel__name="second").payload["text"] == alert.text
     Notification.objects.update(state=Notification.State.DELIVERED)
-    assert sender.delete_old(clock.now + timedelta(days=1)) == 0
+    assert sender.delete_old_notifications(clock.now + timedelta(days=1)) == 0
     set_depth(fake, clock, 0)
     clock.evaluate(601)
     assert notified(clock) == ["first", "first", "second", "second"]

@@ -20,7 +20,7 @@ from django.utils import timezone
 from brokers.adapters.errors import RequestRejected
 from brokers.features.backups.archive import recovery, runner, writer
 from brokers.features.backups.archive.manifest import Round, read_head
-from brokers.features.backups.archive.queue_index import Track, Tracks
+from brokers.features.backups.archive.queue_index import ArchivedLog, ArchivedLogs
 from brokers.features.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.archive.writer import ArchiveStatus
@@ -200,12 +200,12 @@ def test_recovery_resumes_after_a_worker_crash(
     original = recovery.ArchiveReader.recover_queue
 
     def crash_on_second_queue(
-        self: recovery.ArchiveReader, track: Track, frames: FrameList
+        self: recovery.ArchiveReader, archived_log: ArchivedLog, frames: FrameList
     ) -> Generator[int, None, RecoveredQueue]:
-        computed.append(track.name)
+        computed.append(archived_log.name)
         if len(computed) == 2:
             raise KeyboardInterrupt
-        return original(self, track, frames)
+        return original(self, archived_log, frames)
 
     monkeypatch.setattr(recovery.ArchiveReader, "recover_queue", crash_on_second_queue)
     with pytest.raises(KeyboardInterrupt):
@@ -364,13 +364,13 @@ def test_recovery_without_a_base_for_one_queue_is_partial(
 ) -> None:
     archive_row = create_archive(row)
     assert archive_row.complete is not None
-    add = Tracks.add
+    add = ArchivedLogs.add
 
-    def add_without_base(tracks: Tracks, round_: Round) -> None:
-        add(tracks, round_)
-        tracks.queues[logs.queues["letters"].group].base = None
+    def add_without_base(archived_logs: ArchivedLogs, round_: Round) -> None:
+        add(archived_logs, round_)
+        archived_logs.queues[logs.queues["letters"].group].base = None
 
-    monkeypatch.setattr(Tracks, "add", add_without_base)
+    monkeypatch.setattr(ArchivedLogs, "add", add_without_base)
     params = {
         "store": "",
         "archive": archive_row.name,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Generator, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from hashlib import sha256
 from io import StringIO
 from typing import Any
@@ -20,7 +20,7 @@ from brokers.features.drills import stages as drill_stages
 from brokers.features.drills.evidence import Objective
 from brokers.features.drills.operations import Drill, aggregate_metrics
 from brokers.features.drills.probes import longest_gap
-from brokers.features.drills.stages import Fault, StageProgress
+from brokers.features.drills.stages import InjectedFault, StageProgress
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
@@ -102,7 +102,7 @@ def stages(monkeypatch: pytest.MonkeyPatch) -> dict[str, dict[str, Any]]:
     def run(
         cluster: Any, node: str, kind: str, moved: Any, *, probe_other_nodes: bool
     ) -> Generator[StageProgress, None, dict[str, Any]]:
-        fault = Fault(node, 1000, kind, ("probed",))
+        fault = InjectedFault(node, 1000, kind, ("probed",))
         yield StageProgress(0, "making", fault)
         yield StageProgress(2, "doing", replace(fault, begun=True))
         yield StageProgress(4, "waiting", replace(fault, begun=True))
@@ -297,11 +297,11 @@ def test_drill_stops_at_the_first_node_that_does_not_recover(
 
 def simulate_worker_crash(operation: Operation, monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a worker that was killed after injecting the fault: no cleanup, and an expired lease."""
-    fault = Fault("node1", 1001, "pause", (), begun=True)
+    fault = InjectedFault("node1", 1001, "pause", (), begun=True)
     Operation.objects.filter(pk=operation.pk).update(
         state="running",
         attempts=1,
-        cursor={"stages": [], "fault": fault.as_json(), "versions": {}, "nodes": 1},
+        cursor={"stages": [], "fault": asdict(fault), "versions": {}, "nodes": 1},
         lease="",
         leased_until=None,
     )

@@ -11,7 +11,7 @@ from django.urls import reverse
 from brokers.models import Cluster, Operation
 from brokers.utils.formatting import percent
 from monitoring.alerts.rules.condition import is_known
-from monitoring.alerts.rules.grouping import GroupMember, explains
+from monitoring.alerts.rules.grouping import GroupMember, is_cause_of
 from monitoring.timeseries.live import node_values
 from tests.console.dialogs import confirm, risk_values
 from tests.console.fakes.cluster import FakeCluster, node, queue
@@ -51,7 +51,7 @@ def test_loss_of_the_metadata_fires_its_own_alert_although_the_node_is_not_runni
     assert (values["data_loss"], is_known("node", values, "data_loss")) == (1, True)
     assert not is_known("node", node_values(node(1, state="down")), "data_loss")
     down, loss = GroupMember(1, 1, "node", "node1", "up"), GroupMember(2, 1, "node", "node1", "data_loss")
-    assert not explains(down, loss)
+    assert not is_cause_of(down, loss)
 
 
 def test_queue_page_lists_the_lost_messages(damaged: FakeCluster, operator: Client) -> None:

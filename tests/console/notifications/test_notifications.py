@@ -24,7 +24,7 @@ from monitoring.notifications import chat_process, outbox, sender, webhook
 from monitoring.notifications.actions import set_channel_enabled
 from monitoring.notifications.email import SMTP_BACKEND
 from monitoring.notifications.message import DeliveryError
-from monitoring.notifications.outbox import escalate_due
+from monitoring.notifications.outbox import enqueue_due_escalations
 from monitoring.tasks import delete_expired_records
 from tests.console.notification_factories import (
     SECRET,
@@ -206,9 +206,9 @@ def test_unacknowledged_alert_is_escalated_once(hook: Webhook) -> None:
     Route.objects.create(channel=channel, min_severity="critical", after=600)
     change = fire_alert(seconds_ago=590)
     outbox.enqueue([change])
-    assert escalate_due() == 0
+    assert enqueue_due_escalations() == 0
     later = timezone.now() + timedelta(seconds=20)
-    assert [escalate_due(later), escalate_due(later)] == [1, 0]
+    assert [enqueue_due_escalations(later), enqueue_due_escalations(later)] == [1, 0]
     sender.deliver_due()
     assert [notification["event"] for notification in hook.notifications] == ["firing", "escalated"]
     assert outbox.enqueue([resolve_alert(change.alert)]) == 1
@@ -224,7 +224,7 @@ def test_acknowledged_resolved_or_silenced_alert_is_not_escalated(
     change = fire_alert(seconds_ago=600)
     outbox.enqueue([change])
     Alert.objects.filter(pk=change.alert_id).update(**extra)
-    assert escalate_due() == 0
+    assert enqueue_due_escalations() == 0
 
 
 def test_waiting_escalation_is_dropped_on_acknowledgment(hook: Webhook) -> None:

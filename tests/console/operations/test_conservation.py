@@ -8,9 +8,9 @@ import pytest
 
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.queue_behavior import QueueBehavior
-from brokers.adapters.rabbitmq.policies import behavior_in
+from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
 from brokers.adapters.types import Queue
-from brokers.framework.operations.conservation import Tally, Transfer, preflight, reconcile
+from brokers.framework.operations.conservation import CountComparison, Transfer, preflight, reconcile
 
 
 def queue(type: str = "classic", present: int | None = 0, **arguments: Any) -> Queue:
@@ -19,7 +19,7 @@ def queue(type: str = "classic", present: int | None = 0, **arguments: Any) -> Q
 
 
 def behavior(subject: Queue, *policies: Policy, release: str = "4.2.5") -> QueueBehavior:
-    return behavior_in(release, subject, policies)
+    return resolve_queue_behavior(release, subject, policies)
 
 
 def risk_types(destination: Queue, source: Queue | None = None, **fields: Any) -> list[str]:
@@ -122,6 +122,8 @@ def test_quorum_queues_of_rabbitmq_3_are_fifo_and_have_no_default_delivery_limit
 
 
 def test_reconciliation() -> None:
-    assert list(reconcile(Tally("orders", 1000, 1000))) == []
-    assert list(reconcile(Tally("orders", 1000, 100))) == ["orders: 900 of 1,000 messages are missing."]
-    assert "could not be counted" in next(reconcile(Tally("orders", 1000, None)))
+    assert list(reconcile(CountComparison("orders", 1000, 1000))) == []
+    assert list(reconcile(CountComparison("orders", 1000, 100))) == [
+        "orders: 900 of 1,000 messages are missing."
+    ]
+    assert "could not be counted" in next(reconcile(CountComparison("orders", 1000, None)))

@@ -9,13 +9,13 @@ import pytest
 
 from brokers.adapters.interfaces.topology import Overflow, Policy
 from brokers.adapters.rabbitmq.browse import delivery_limit
-from brokers.adapters.rabbitmq.policies import behavior_in
+from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
 from brokers.adapters.types import Queue
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.conservation import (
     Transfer,
     baseline_of,
-    count_retained,
+    compare_destination_depth,
     preflight,
     reconcile,
 )
@@ -57,7 +57,7 @@ def test_the_report_holds_unless_the_type_or_the_policies_are_about_to_change() 
     tied = [policy("^o", {"max-length": 10}), policy("s$", {"max-length": 99})]
 
     def max_length(queue_type: str, *planned: Policy) -> int | None:
-        return behavior_in("4.2.5", queue(queue_type), tied, report, planned).settings.max_length
+        return resolve_queue_behavior("4.2.5", queue(queue_type), tied, report, planned).settings.max_length
 
     assert max_length("classic") == max_length("classic", policy("^other", {"max-length": 1})) == 99
     assert max_length("quorum") == 10
@@ -77,7 +77,7 @@ def problems(destination: Queue, depth: int, after: dict[str, Any] | None = None
     baseline["time"] -= 60
     current = replace(destination.with_counts(depth, 0), **(after or {}))
     transfer = Transfer(current, behavior(current), 100, 1000, behavior(destination))
-    return " ".join(reconcile(count_retained(transfer, baseline, **options)))
+    return " ".join(reconcile(compare_destination_depth(transfer, baseline, **options)))
 
 
 def test_a_limit_that_the_preflight_did_not_know_is_reported_despite_a_long_ttl() -> None:

@@ -14,7 +14,7 @@ from brokers.adapters.types import QueueKey
 from brokers.features.queues.operations import Purge
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job
-from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, Effect
+from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, QueueActionResult
 from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
@@ -149,7 +149,7 @@ class _StubPurge(Purge):
         self._callback = callback
 
     def prepare_action(self, cluster: object, params: object) -> Action:
-        return lambda key: Effect(self._callback(key))
+        return lambda key: QueueActionResult(self._callback(key))
 
     def check(self, cluster: object, params: object, key: QueueKey, evidence: object) -> str:
         return ""

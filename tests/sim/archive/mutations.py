@@ -44,4 +44,4 @@ def outages_are_not_recorded() -> None:
 
 @bug
 def files_are_not_checked() -> None:
-    patch_attributes(scan.Scan, {"check": lambda scan: None})
+    patch_attributes(scan.IntegrityScan, {"check": lambda scan: None})

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from brokers.utils.name_pattern import literal_names, matcher
 from monitoring.alerts.rules.condition import (
     NEVER,
-    crosses,
     fit_trend,
     forecast_limit,
+    is_beyond_threshold,
     is_known,
     is_met,
     is_second_condition_met,
@@ -38,7 +38,7 @@ def line(slope: float, level: float, window: float = 60, count: int = 13) -> Poi
     [("above", 5, False), ("above", 5.1, True), ("below", 5, False), ("below", 4, True)],
 )
 def test_comparison_is_strict(comparison: str, value: float, expected: bool) -> None:
-    assert crosses(value, comparison, 5) is expected
+    assert is_beyond_threshold(value, comparison, 5) is expected
 
 
 def test_firing_alert_resolves_only_past_recovery_threshold() -> None:

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from monitoring.alerts.rules.states import (
-    FLAP_COUNT,
     FLAP_RECOVERY_S,
     FLAP_WINDOW_S,
+    FLAPPING_MIN_FIRINGS,
     AlertLifecycle,
     advance,
     firing_time,
@@ -114,7 +114,7 @@ def test_flapping_alert_keeps_firing_until_stable() -> None:
     spec = rule("s", "queue", "has_leader")
     evaluations: list[tuple[float, bool | None]] = [(float(at), at % 10 == 0) for at in range(0, 100, 5)]
     states, alert_state = run(spec, evaluations)
-    assert states.count("resolved") == FLAP_COUNT - 1
+    assert states.count("resolved") == FLAPPING_MIN_FIRINGS - 1
     assert alert_state is not None
     assert alert_state.flapping
     stabilized = [

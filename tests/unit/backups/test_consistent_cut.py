@@ -12,7 +12,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import DELAYED, Content, DelayedExchange, OpenedQueue, SourceKey
 from brokers.adapters.types import ClusterUpdate, Queue, Replica
 from brokers.features.backups import consistent_cut as module
-from brokers.features.backups.consistent_cut import Cut, make_cut
+from brokers.features.backups.consistent_cut import ConsistentCut, take_consistent_cut
 from brokers.features.backups.selection import BackupScope
 
 REPLICAS = (Replica("n1", "leader", 0), Replica("n2", "follower", 0), Replica("n3", "down"))
@@ -66,9 +66,9 @@ class Broker:
         return end_positions
 
 
-def take_cut(broker: Broker) -> Cut:
+def take_cut(broker: Broker) -> ConsistentCut:
     scope = BackupScope([["/", "a"], ["/", "b"], ["/", "later", DELAYED]])
-    return make_cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), scope)
+    return take_consistent_cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), scope)
 
 
 def saved_positions(broker: Broker) -> dict[str, set[int]]:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from monitoring.timeseries.block import Grid, decode, encode
 from monitoring.timeseries.block_builder import BlockBuilder, to_stored
-from monitoring.timeseries.buckets import Buckets, downsample, fill, width_for
+from monitoring.timeseries.buckets import Buckets, choose_bucket_width_s, downsample, fill
 from monitoring.timeseries.latest import Columns, unpack
 from monitoring.timeseries.metric import BY_CODE, METRICS
 from monitoring.timeseries.store import plan_tiers
@@ -192,7 +192,7 @@ def test_queue_subject_format(vhost: str, name: str, subject: str) -> None:
 def test_bucket_width_is_multiple_of_tier_step() -> None:
     for max_points in (60, 600, 4000):
         for span in (300, 3600, 86_400, 7 * 86_400, 30 * 86_400, 365 * 86_400):
-            width = width_for(span, max_points)
+            width = choose_bucket_width_s(span, max_points)
             assert width % TIERS[tier_index_for(width)].step == 0
             assert span <= width * max_points
 

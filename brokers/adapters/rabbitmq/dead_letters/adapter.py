@@ -37,7 +37,7 @@ from brokers.adapters.interfaces.dead_letters import (
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.consume import QueueReader, read_constraints
-from brokers.adapters.rabbitmq.dead_letters.identity import HeldMessage, QueueEnd, run_marker
+from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.adapters.rabbitmq.dead_letters.queues import DeadLetterQueues
 from brokers.adapters.rabbitmq.dead_letters.redrive import Republisher, SendOptions, with_possible_duplicates
 from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
@@ -208,7 +208,7 @@ class RabbitMQDeadLetters(DeadLetters):
                 and time.monotonic() < deadline
                 and (messages := scan.take_batch(count, BATCH_BYTES))
             ):
-                messages = self._until_altered(queue, scan, messages, options)
+                messages = self._truncate_before_altered_message(queue, scan, messages, options)
                 originals += [message.original() for message in messages] if edit is not None else []
                 reachable |= self._reachable_queues(queue, target, messages)
                 for confirmed in self._get_republisher(queue).send(messages, options, skipped):
@@ -249,12 +249,12 @@ class RabbitMQDeadLetters(DeadLetters):
 
     def count_returned(self, queue: QueueKey, run: str, watched: int, since: float) -> tuple[int, int]:
         try:
-            returned = self._count_marked(queue, run)
+            returned = self._count_with_redrive_id(queue, run)
         except RequestRejected as error:
             if isinstance(error, TemporarilyUnavailable):
                 raise
             return 0, watched
-        return _new_returns(returned, watched)
+        return _count_dead_lettered_again(returned, watched)
 
     # -- Reading --
 
@@ -363,9 +363,9 @@ class RabbitMQDeadLetters(DeadLetters):
             self._resources.append(self._republisher)
         return self._republisher
 
-    def _until_altered(
-        self, queue: QueueKey, scan: MessageScan, messages: list[HeldMessage], options: SendOptions
-    ) -> list[HeldMessage]:
+    def _truncate_before_altered_message(
+        self, queue: QueueKey, scan: MessageScan, messages: list[UnackedMessage], options: SendOptions
+    ) -> list[UnackedMessage]:
         """End a redrive batch before the first message that would lose properties without the user's consent.
 
         Raises ``RequestRejected`` if that is the batch's first message. The shortened batch ends normally, so
@@ -387,13 +387,13 @@ class RabbitMQDeadLetters(DeadLetters):
         Return 0 on errors.
         """
         try:
-            return _new_returns(self._count_marked(queue, run, scan), watched)
+            return _count_dead_lettered_again(self._count_with_redrive_id(queue, run, scan), watched)
         except ClusterError:
             return 0, -1
 
-    def _count_marked(self, queue: QueueKey, run: str, scan: MessageScan | None = None) -> int:
+    def _count_with_redrive_id(self, queue: QueueKey, run: str, scan: MessageScan | None = None) -> int:
         """Count a queue's messages that carry the redrive ID ``run``, including those held unacked."""
-        marker = run_marker(run)
+        marker = encode_redrive_id_header(run)
         returned = own_consumers = 0
         if scan is not None:
             # Count these first, because the messages requeued below may be delivered to the scan.
@@ -406,7 +406,7 @@ class RabbitMQDeadLetters(DeadLetters):
             reader.close()
 
     def _reachable_queues(
-        self, queue: QueueKey, target: RedriveTarget, messages: Iterable[HeldMessage]
+        self, queue: QueueKey, target: RedriveTarget, messages: Iterable[UnackedMessage]
     ) -> set[str]:
         """Return the other queues that the messages may reach if they are dead-lettered again."""
         vhost, name = queue
@@ -423,7 +423,7 @@ class RabbitMQDeadLetters(DeadLetters):
         return self._dead_letter_queues.dead_letter_targets(vhost, destinations) - {name}
 
 
-def _new_returns(returned: int, watched: int) -> tuple[int, int]:
+def _count_dead_lettered_again(returned: int, watched: int) -> tuple[int, int]:
     """Return how many redriven messages were dead-lettered again since the last check.
 
     Also return the ``watched`` value, which the caller passes to the next check.

@@ -34,7 +34,7 @@ _MAX_ENCODED_INDEX: Final = (1 << 22) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class HeldMessage:
+class UnackedMessage:
     """A delivered, unacked message. ``queue_index`` counts from the head of the queue, starting at 1."""
 
     delivery: DeliveredMessage
@@ -102,7 +102,7 @@ class MessageIdentifier:
         self._queue_index = removed_count
         self._copies: Counter[bytes] = Counter()
 
-    def read(self, delivery: DeliveredMessage) -> HeldMessage:
+    def read(self, delivery: DeliveredMessage) -> UnackedMessage:
         """Compute the ID, queue index and dead-letter cause of the next delivered message."""
         properties = decode_properties(delivery.header)
         headers: Mapping[str, object] = properties.headers or {}
@@ -117,7 +117,7 @@ class MessageIdentifier:
         self._copies[content_hash] += 1
         self._queue_index += 1
         dead_lettered_at = _dead_letter_time(headers)
-        return HeldMessage(
+        return UnackedMessage(
             delivery,
             _hash_position(content_hash, self._copies[content_hash]),
             content_hash,
@@ -131,7 +131,7 @@ class MessageIdentifier:
             ),
         )
 
-    def count_copies(self, message: HeldMessage) -> int:
+    def count_copies(self, message: UnackedMessage) -> int:
         """Return how many of the messages read so far are identical to ``message``."""
         return self._copies[message.digest]
 
@@ -173,12 +173,12 @@ class QueueEnd:
             self.queue_index, _MAX_ENCODED_INDEX
         )
 
-    def includes(self, message: HeldMessage) -> bool:
+    def includes(self, message: UnackedMessage) -> bool:
         """Return whether a message was already in the queue at the time of this cutoff."""
         return message.dead_lettered_at <= self.dead_lettered_at and message.queue_index <= self.queue_index
 
 
-def run_marker(run: str) -> bytes:
+def encode_redrive_id_header(run: str) -> bytes:
     """Return the encoded header field that marks the messages sent by the redrive operation with ID ``run``."""
     return encode_field(REDRIVE_ID_HEADER, run)
 

@@ -16,7 +16,7 @@ from brokers.adapters.errors import (
     TemporarilyUnavailable,
 )
 from brokers.adapters.interfaces.dead_letters import RedriveTarget, edited_properties
-from brokers.adapters.rabbitmq.dead_letters.identity import DELIVERY_COUNT_HEADERS, HeldMessage
+from brokers.adapters.rabbitmq.dead_letters.identity import DELIVERY_COUNT_HEADERS, UnackedMessage
 from brokers.adapters.republishing import Alteration, ClientPublisher, properties_of
 from brokers.embedded.engine.control.dead_letter_causes import LastDeath, last_death
 from brokers.embedded.engine.control.protocol import ControlError
@@ -63,8 +63,8 @@ class Republisher:
         return client
 
     def send(
-        self, messages: Sequence[HeldMessage], options: SendOptions, skipped: Counter[str]
-    ) -> Iterator[list[HeldMessage]]:
+        self, messages: Sequence[UnackedMessage], options: SendOptions, skipped: Counter[str]
+    ) -> Iterator[list[UnackedMessage]]:
         """Publish messages and yield the confirmed ones in batches. ``skipped`` counts the rest by reason.
 
         Raises ``OutcomeUnknown`` if messages were sent but their confirms were lost.
@@ -78,9 +78,9 @@ class Republisher:
             yield self._send_batch(batch, options, skipped)
 
     def _send_batch(
-        self, batch: Sequence[HeldMessage], options: SendOptions, skipped: Counter[str]
-    ) -> list[HeldMessage]:
-        in_flight: dict[int, HeldMessage] = {}
+        self, batch: Sequence[UnackedMessage], options: SendOptions, skipped: Counter[str]
+    ) -> list[UnackedMessage]:
+        in_flight: dict[int, UnackedMessage] = {}
         try:
             for message in batch:
                 if tag := self._publish(message, options, skipped):
@@ -107,7 +107,7 @@ class Republisher:
                 skipped[_unroutable_reason(message, options)] += 1
         return confirmed
 
-    def unaccepted_alterations(self, message: HeldMessage, options: SendOptions) -> list[Alteration]:
+    def unaccepted_alterations(self, message: UnackedMessage, options: SendOptions) -> list[Alteration]:
         if options.target.allows_alteration:
             return []
         properties = edited_properties(properties_of(message.delivery.header), options.edit)
@@ -116,7 +116,7 @@ class Republisher:
     def close(self) -> None:
         self._client.close()
 
-    def _publish(self, message: HeldMessage, options: SendOptions, skipped: Counter[str]) -> int:
+    def _publish(self, message: UnackedMessage, options: SendOptions, skipped: Counter[str]) -> int:
         """Publish a message and return its sequence number, or 0 if it is skipped."""
         header, body = message.delivery.header, message.delivery.body
         headers = decode_properties(header).headers or {}
@@ -149,7 +149,7 @@ class Republisher:
 
 
 def _exchange_and_key(
-    message: HeldMessage, origin: LastDeath | None, target: RedriveTarget
+    message: UnackedMessage, origin: LastDeath | None, target: RedriveTarget
 ) -> tuple[str, str]:
     """Return the exchange and routing key for a redrive.
 
@@ -163,13 +163,13 @@ def _exchange_and_key(
     return target.exchange, original_key if target.key is None else target.key
 
 
-def _unroutable_reason(message: HeldMessage, options: SendOptions) -> str:
+def _unroutable_reason(message: UnackedMessage, options: SendOptions) -> str:
     if options.target.is_return:
         return gettext_noop(TEMPLATES[TextCode.SKIPPED_SOURCE_DELETED]) % {"name": repr(message.cause.queue)}
     return gettext_noop(TEMPLATES[TextCode.SKIPPED_UNROUTABLE])
 
 
-def _next_batch(messages: Sequence[HeldMessage], start: int) -> Sequence[HeldMessage]:
+def _next_batch(messages: Sequence[UnackedMessage], start: int) -> Sequence[UnackedMessage]:
     """Return the batch of messages that starts at index ``start``."""
     size, end = 0, start
     while end < min(len(messages), start + MAX_BATCH_MESSAGES):

@@ -7,7 +7,7 @@ from collections import Counter
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.rabbitmq.consume import QueueReader
-from brokers.adapters.rabbitmq.dead_letters.identity import HeldMessage, QueueEnd, run_marker
+from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
 from brokers.adapters.types import QueueKey
 from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
@@ -29,17 +29,17 @@ class MessageScan:
         """The position with which the next page or batch is requested."""
         self.returned_count = 0
         """The number of messages seen that this same redrive had already sent and that were dead-lettered again."""
-        self._run_marker = run_marker(purpose)
+        self._run_marker = encode_redrive_id_header(purpose)
         try:
             self._search = MessageSearch.parse(selector.search)
         except ValueError as error:
             raise RequestRejected(str(error)) from error
         self._end = QueueEnd.parse(selector.until)
         self._remaining_positions = None if selector.positions is None else set(selector.positions)
-        self._lookahead: list[HeldMessage] = []
+        self._lookahead: list[UnackedMessage] = []
         self._gaps: Counter[str] = Counter()
 
-    def take(self) -> HeldMessage | None:
+    def take(self) -> UnackedMessage | None:
         """Return the next selected message, or None at the end."""
         if self._lookahead:
             return self._lookahead.pop(0)
@@ -57,22 +57,22 @@ class MessageScan:
                 return message
         return None
 
-    def peek(self) -> HeldMessage | None:
+    def peek(self) -> UnackedMessage | None:
         """Return the next selected message without advancing."""
         message = self.take()
         if message is not None:
             self._lookahead.insert(0, message)
         return message
 
-    def take_batch(self, count: int, size: int) -> list[HeldMessage]:
+    def take_batch(self, count: int, size: int) -> list[UnackedMessage]:
         """Return the next ``count`` messages, or fewer at the end or once their bodies reach ``size`` bytes."""
-        batch: list[HeldMessage] = []
+        batch: list[UnackedMessage] = []
         while len(batch) < count and size > 0 and (message := self.take()) is not None:
             batch.append(message)
             size -= len(message.delivery.body)
         return batch
 
-    def put_back(self, messages: list[HeldMessage]) -> None:
+    def put_back(self, messages: list[UnackedMessage]) -> None:
         """Push ``messages`` back onto this iterator, so that it returns them again next."""
         self._lookahead[:0] = messages
 
@@ -86,9 +86,9 @@ class MessageScan:
 
         Return False if it is gone or is now further from the head.
         """
-        queue_index, position_bits = HeldMessage.parse_cursor(cursor)
+        queue_index, position_bits = UnackedMessage.parse_cursor(cursor)
         while (message := self.peek()) is not None and message.queue_index <= queue_index:
-            if HeldMessage.parse_cursor(message.cursor)[1] == position_bits:
+            if UnackedMessage.parse_cursor(message.cursor)[1] == position_bits:
                 self._gaps.clear()  # earlier pages have reported these
                 return True
             self.take()
@@ -118,7 +118,7 @@ class MessageScan:
                     % copies
                 )
 
-    def _is_selected(self, message: HeldMessage) -> bool:
+    def _is_selected(self, message: UnackedMessage) -> bool:
         selector = self.selector
         return (
             (self._remaining_positions is None or message.position in self._remaining_positions)
@@ -127,7 +127,7 @@ class MessageScan:
             and self._matches_search(message)
         )
 
-    def _matches_search(self, message: HeldMessage) -> bool:
+    def _matches_search(self, message: UnackedMessage) -> bool:
         is_match, gap = self._search.examine(message.route, message.delivery.header, message.delivery.body)
         if gap is not None:
             self._gaps[gap] += 1

@@ -38,7 +38,7 @@ class BaseSnapshotJob:
     archived_index: int
     boots: Mapping[str, str]
     archived_checksums: array[int] = field(default_factory=lambda: array("I"), repr=False)
-    """The checksums of the archived log from ``archived_index`` on. Empty if the snapshot starts the track."""
+    """The checksums of the archived log from ``archived_index`` on. Empty if the snapshot starts that log."""
     checksum: int = 0
     folder: str = ""
     index: int | None = None
@@ -191,6 +191,6 @@ class BaseSnapshotReader:
         return get_file(self._store, self._keys, self._archive, file, encrypted=self._encrypted)
 
 
-def base_folder(base: BaseSnapshot) -> str | None:
+def base_snapshot_folder(base: BaseSnapshot) -> str | None:
     """Return the base snapshot's folder, or None if the base is the queue's initial empty state."""
     return None if base.listing is None else base.listing.path.rpartition("/")[0]

@@ -107,14 +107,14 @@ def advance(
         recent = [gap for gap in closed if gap.overlaps(start, moment)]
         if moment - start <= MAX_STALENESS_S and all(gap.reason == "lag" for gap in recent):
             closed = [gap for gap in closed if gap not in recent]
-    return (*_limit(closed), *current)
+    return (*_merge_excess_gaps(closed), *current)
 
 
 def _most_severe(reasons: Iterable[Reason]) -> Reason:
     return max(reasons, key=list(REASON_LABELS).index)
 
 
-def _limit(closed: list[Gap]) -> list[Gap]:
+def _merge_excess_gaps(closed: list[Gap]) -> list[Gap]:
     """Merge the closest gaps until their number is within the limit. Merging only makes gaps larger."""
     closed.sort(key=lambda gap: gap.start)
     while len(closed) > MAX_CLOSED_GAPS:

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import TypeVar
 
 from brokers.adapters.entries import PAUSE_FIELD, MessageBlock
-from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
@@ -41,21 +41,27 @@ class ExtractProgress:
     is_mid_queue: bool = True
 
 
-def select_tracks(point: RecoveryPoint, selection: Sequence[Sequence[str]] | None) -> list[Track]:
+def select_archived_logs(
+    point: RecoveryPoint, selection: Sequence[Sequence[str]] | None
+) -> list[ArchivedLog]:
     """Return the archived queues that match a ``Selection``. Raises BackupError if one does not exist."""
     if selection is None:
         return point.queues
-    known = {track.key: track for track in point.queues}
+    known = {archived_log.key: archived_log for archived_log in point.queues}
     wanted = [tuple(key) for key in selection]
     missing = next((key for key in wanted if key not in known), None)
     if missing is not None:
         source_type = "delayed exchange" if missing[2:] else "queue"
         raise BackupError(f"the archive has no {source_type} {missing[1]!r} at that point in time")
-    return [track for key, track in known.items() if key in wanted]
+    return [archived_log for key, archived_log in known.items() if key in wanted]
 
 
 def extract(
-    archive: ArchiveReader, point: RecoveryPoint, tracks: Sequence[Track], backup: Backup, keys: Keys
+    archive: ArchiveReader,
+    point: RecoveryPoint,
+    archived_logs: Sequence[ArchivedLog],
+    backup: Backup,
+    keys: Keys,
 ) -> Generator[ExtractProgress, None, None]:
     """Write the backup, resuming from the progress recorded in its database rows.
 
@@ -67,38 +73,46 @@ def extract(
     backup.cut = cut
     backup.save(update_fields=["cut"])
     done = backup.queues.filter(done=True).count()
-    remaining = tracks[done:]
+    remaining = archived_logs[done:]
     frame_lists = yield from _with_progress(
         archive.locate_frames(point, remaining), done, _scan_progress_text(point)
     )
-    for number, track in enumerate(remaining, done + 1):
+    for number, archived_log in enumerate(remaining, done + 1):
         row, _ = BackupQueue.objects.get_or_create(
             backup=backup,
             number=number,
             defaults={
-                "vhost": track.vhost,
-                "name": track.name,
-                "arguments": dict(track.arguments),
-                "group": track.group,
-                "delayed": track.delayed,
+                "vhost": archived_log.vhost,
+                "name": archived_log.name,
+                "arguments": dict(archived_log.arguments),
+                "group": archived_log.group,
+                "delayed": archived_log.delayed,
             },
         )
         recovered = yield from _with_progress(
-            archive.recover_queue(track, frame_lists[track.group]),
+            archive.recover_queue(archived_log, frame_lists[archived_log.group]),
             number - 1,
-            _replay_progress_text(track.name),
+            _replay_progress_text(archived_log.name),
         )
         # Replay is deterministic, so parts stored by an earlier run can be skipped.
         for part_blocks in islice(split_into_parts(recovered.blocks()), len(row.parts), None):
             _save_part(row, part_blocks, store, keys)
             note = gettext("saving %(queue)s: %(done)s of %(count)s messages")
-            numbers = {"queue": track.name, "done": f"{row.messages:,}", "count": f"{recovered.messages:,}"}
+            numbers = {
+                "queue": archived_log.name,
+                "done": f"{row.messages:,}",
+                "count": f"{recovered.messages:,}",
+            }
             yield ExtractProgress(number - 1, note % numbers)
         if row.messages != recovered.messages:
-            raise BackupError(f"found only {row.messages} of {recovered.messages} messages of {track.name!r}")
-        row.pause, row.done = recovered.pause(track.arguments), True
+            raise BackupError(
+                f"found only {row.messages} of {recovered.messages} messages of {archived_log.name!r}"
+            )
+        row.pause, row.done = recovered.pause(archived_log.arguments), True
         row.save()
-        yield ExtractProgress(number, gettext("saved %(queue)s") % {"queue": track.name}, is_mid_queue=False)
+        yield ExtractProgress(
+            number, gettext("saved %(queue)s") % {"queue": archived_log.name}, is_mid_queue=False
+        )
     _finish_backup(archive, point, backup, store, keys)
 
 

@@ -69,7 +69,7 @@ class BaseSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class TrackStart:
+class ArchivedLogStart:
     """Marks that a queue's log is archived from the entry after ``end``, up to which it has ``checksum``.
 
     If ``delayed`` is set, the log holds the pending messages of the delayed exchange ``name``.
@@ -103,7 +103,7 @@ class Round:
     settled: Mapping[str, int] = field(default_factory=dict)
     behind: tuple[int, ...] = ()
     gone: tuple[int, ...] = ()
-    begun: tuple[TrackStart, ...] = ()
+    begun: tuple[ArchivedLogStart, ...] = ()
     bases: tuple[BaseSnapshot, ...] = ()
     definitions: File | None = None
 
@@ -170,14 +170,14 @@ class ArchiveSegment:
     format: int = FORMAT_VERSION
 
 
-def identity(keys: Keys, name: str) -> bytes:
+def identity_file_content(keys: Keys, name: str) -> bytes:
     """Return the content of the file that marks a folder as the archive ``name``, whose name is unique."""
     return f"{name} format {FORMAT_VERSION} key {keys.id}\n".encode()
 
 
 def create_archive(store: ArchiveStore, keys: Keys, name: str) -> None:
     """Create the folder of an archive. The archiver writes only to a store that has it."""
-    store.write(name, IDENTITY_FILE, identity(keys, name))
+    store.write(name, IDENTITY_FILE, identity_file_content(keys, name))
 
 
 def segment_path(number: int) -> str:

@@ -19,14 +19,14 @@ from brokers.features.backups.archive.manifest import (
     ArchiveSegment,
     Round,
     create_archive,
-    identity,
+    identity_file_content,
     read_head,
     read_segment,
     segment_path,
     write_head,
     write_segment,
 )
-from brokers.features.backups.archive.queue_index import Tracks
+from brokers.features.backups.archive.queue_index import ArchivedLogs
 from brokers.features.backups.archive.store import IDENTITY_FILE, ArchiveStore
 from brokers.features.backups.errors import BackupError, StoreFailed
 from brokers.features.backups.keys import Keys
@@ -45,11 +45,16 @@ class ManifestWriter:
     """The manifest of one archive. Only one process may write it at a time."""
 
     def __init__(
-        self, store: ArchiveStore, keys: Keys, segment: ArchiveSegment, head: ArchiveHead, tracks: Tracks
+        self,
+        store: ArchiveStore,
+        keys: Keys,
+        segment: ArchiveSegment,
+        head: ArchiveHead,
+        archived_logs: ArchivedLogs,
     ) -> None:
         self.head = head
         self.segment = segment
-        self.tracks = tracks
+        self.archived_logs = archived_logs
         self._store = store
         self._keys = keys
 
@@ -61,7 +66,7 @@ class ManifestWriter:
 
         Raises BackupError if the store does not have this archive, or the key is not the archive's.
         """
-        head = _identify(store, keys, name)
+        head = _verify_archive_identity(store, keys, name)
         paths = store.list_folder(name, "segments")
         numbers = {int(path.removeprefix("segments/").partition(".")[0]) for path in paths}
         if head is not None:
@@ -69,16 +74,16 @@ class ManifestWriter:
             numbers.update(range(head.first, head.segment + 1))
         segments = (load_segment(store, keys, name, number) for number in sorted(numbers, reverse=True))
         loaded = next(filter(None, segments), None)
-        if _identify(store, keys, name) != head:
+        if _verify_archive_identity(store, keys, name) != head:
             raise BackupError(f"archive {name} changed while it was opened; is another archiver running?")
         if loaded is None:
-            tracks, empty = Tracks(), ArchiveHead(name, 1, 0, INITIAL_CHAIN_HASH, 0.0)
-            segment = _new_segment(store, keys, ("", cluster_name), empty, tracks)
+            archived_logs, empty = ArchivedLogs(), ArchiveHead(name, 1, 0, INITIAL_CHAIN_HASH, 0.0)
+            segment = _new_segment(store, keys, ("", cluster_name), empty, archived_logs)
         else:
-            segment, tracks = loaded
+            segment, archived_logs = loaded
             for round_ in segment.rounds:
-                apply_round(tracks, round_)
-        writer = cls(store, keys, segment, segment.head, tracks)
+                apply_round(archived_logs, round_)
+        writer = cls(store, keys, segment, segment.head, archived_logs)
         # The head file is older if the previous writer stopped after it had written the segment.
         if head is not None and (head.segment, head.chain) == (segment.number, segment.head.chain):
             writer.head = head
@@ -94,7 +99,7 @@ class ManifestWriter:
 
     def check_head(self) -> None:
         """Raise BackupError unless the store still has the head that was written last."""
-        if _identify(self._store, self._keys, self.head.archive) != self.head:
+        if _verify_archive_identity(self._store, self._keys, self.head.archive) != self.head:
             raise BackupError(
                 _("the head of archive %(name)s in %(store)s was deleted or replaced")
                 % {"name": self.head.archive, "store": self._store.url}
@@ -116,7 +121,7 @@ class ManifestWriter:
         if self._is_idle(round_):
             self.update_head(head)
             return 0
-        apply_round(self.tracks, round_)
+        apply_round(self.archived_logs, round_)
         self.segment = replace(self.segment, rounds=(*self.segment.rounds, round_))
         timeline = head.timeline + is_new_timeline
         self.head = replace(head, round=round_.number, chain=round_.chain_hash(head.chain), timeline=timeline)
@@ -144,9 +149,10 @@ class ManifestWriter:
         """Start a segment that depends neither on the stored data of ``groups`` nor on the stored definitions."""
         gaps = [Gap(damaged_since, None, "damage")]
         gaps += [
-            Gap(self.head.moment, None, "restart", self.tracks.queues.pop(group).key) for group in groups
+            Gap(self.head.moment, None, "restart", self.archived_logs.queues.pop(group).key)
+            for group in groups
         ]
-        self.tracks.definitions = None
+        self.archived_logs.definitions = None
         self.head = replace(self.head, gaps=(*self.head.gaps, *gaps))
         self.start_segment(self.segment.cluster_id)
 
@@ -154,7 +160,7 @@ class ManifestWriter:
         """Close the current segment. The next one has the rounds of the cluster ``cluster_id``."""
         self.head = replace(self.head, segment=self.segment.number + 1)
         cluster = cluster_id, self.segment.cluster_name
-        self.segment = _new_segment(self._store, self._keys, cluster, self.head, self.tracks)
+        self.segment = _new_segment(self._store, self._keys, cluster, self.head, self.archived_logs)
         self._write_segment()
 
     def _write_segment(self) -> None:
@@ -166,9 +172,10 @@ class ManifestWriter:
         has_changes = round_.frames or round_.gone or round_.begun or round_.bases or round_.definitions
         behind = set(round_.behind)
         all_applied = all(
-            track.cut == track.end or group in behind for group, track in self.tracks.queues.items()
+            archived_log.cut == archived_log.end or group in behind
+            for group, archived_log in self.archived_logs.queues.items()
         )
-        return not has_changes and all_applied and round_.behind == self.tracks.behind
+        return not has_changes and all_applied and round_.behind == self.archived_logs.behind
 
     def _roll_segment(self) -> None:
         """Close the current manifest segment, merge its log entry files into one, and start the next segment."""
@@ -201,13 +208,13 @@ class ManifestWriter:
         )
 
 
-def _identify(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead | None:
+def _verify_archive_identity(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead | None:
     """Verify that ``store`` has the archive ``name``, and return its head, or None if that is missing or corrupt.
 
     Either the identity file or the signed head proves it. Raises BackupError if neither does.
     """
     is_identified = store.exists(name, IDENTITY_FILE) and (
-        store.read_slice(name, IDENTITY_FILE, 0, MAX_IDENTITY_BYTES) == identity(keys, name)
+        store.read_slice(name, IDENTITY_FILE, 0, MAX_IDENTITY_BYTES) == identity_file_content(keys, name)
     )
     try:
         head = read_head(store, keys, name)
@@ -230,11 +237,11 @@ def _identify(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead | None:
 
 def load_segment(
     store: ArchiveStore, keys: Keys, name: str, number: int
-) -> tuple[ArchiveSegment, Tracks] | None:
+) -> tuple[ArchiveSegment, ArchivedLogs] | None:
     """Return a segment and the state before it, or None if either file is missing or corrupt."""
     try:
         segment = read_segment(store, keys, name, number)
-        return segment, read_carried_tracks(store, keys, segment)
+        return segment, read_initial_logs(store, keys, segment)
     except StoreFailed:
         raise
     except BackupError as error:
@@ -242,29 +249,29 @@ def load_segment(
         return None
 
 
-def read_carried_tracks(store: ArchiveStore, keys: Keys, segment: ArchiveSegment) -> Tracks:
+def read_initial_logs(store: ArchiveStore, keys: Keys, segment: ArchiveSegment) -> ArchivedLogs:
     """Return the state of all archived queues at the start of a manifest segment. Raises BackupError."""
     raw = get_file(store, keys, segment.archive, segment.carry, encrypted=segment.encrypted)
     try:
-        return msgspec.convert(json.loads(raw), Tracks, str_keys=True)
+        return msgspec.convert(json.loads(raw), ArchivedLogs, str_keys=True)
     except ValueError as error:
         raise BackupError(
             f"cannot parse {segment.carry.path} of archive {segment.archive}: {error}"
         ) from error
 
 
-def apply_round(tracks: Tracks, round_: Round) -> None:
-    """Update the archived queues in ``tracks`` with the next round. Raises BackupError on a log gap."""
+def apply_round(archived_logs: ArchivedLogs, round_: Round) -> None:
+    """Update the archived queues in ``archived_logs`` with the next round. Raises BackupError on a log gap."""
     try:
-        tracks.add(round_)
+        archived_logs.add(round_)
     except (KeyError, ValueError) as error:
         raise BackupError(f"the archive's rounds are not contiguous: {error}") from error
 
 
 def _new_segment(
-    store: ArchiveStore, keys: Keys, cluster: tuple[str, str], head: ArchiveHead, tracks: Tracks
+    store: ArchiveStore, keys: Keys, cluster: tuple[str, str], head: ArchiveHead, archived_logs: ArchivedLogs
 ) -> ArchiveSegment:
-    raw = json.dumps(asdict(tracks)).encode()
+    raw = json.dumps(asdict(archived_logs)).encode()
     carry = put_file(store, keys, head.archive, f"carry/{head.segment:08}.json.zst", raw)
     return ArchiveSegment(
         head.archive, *cluster, keys.encrypting is not None, head.segment, head.chain, carry, head

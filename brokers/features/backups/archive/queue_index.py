@@ -7,12 +7,12 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
-from brokers.features.backups.archive.manifest import BaseSnapshot, Round, TrackStart
+from brokers.features.backups.archive.manifest import ArchivedLogStart, BaseSnapshot, Round
 from brokers.features.backups.manifest import File
 
 
 @dataclass(slots=True)
-class Track:
+class ArchivedLog:
     """One queue's Raft log, archived since round ``since`` up to index ``end``, where it has ``checksum``.
 
     The leader's checksum has confirmed the entries up to index ``verified``, and recovery ignores later ones. It
@@ -33,7 +33,7 @@ class Track:
     delayed: bool = False
 
     @classmethod
-    def from_start(cls, begun: TrackStart, round_number: int) -> Self:
+    def from_start(cls, begun: ArchivedLogStart, round_number: int) -> Self:
         """Create the record of a queue whose archiving has just started."""
         return cls(**asdict(begun), verified=begun.end, cut=begun.end, since=round_number)
 
@@ -44,10 +44,10 @@ class Track:
 
 
 @dataclass(slots=True)
-class Tracks:
+class ArchivedLogs:
     """All archived queues by Raft group, and the latest definitions file."""
 
-    queues: dict[int, Track] = field(default_factory=dict)
+    queues: dict[int, ArchivedLog] = field(default_factory=dict)
     definitions: File | None = None
     behind: tuple[int, ...] = ()
 
@@ -56,19 +56,22 @@ class Tracks:
         for group in round_.gone:
             self.queues.pop(group, None)
         for begun in round_.begun:
-            self.queues[begun.group] = Track.from_start(begun, round_.number)
+            self.queues[begun.group] = ArchivedLog.from_start(begun, round_.number)
         for frame in round_.frames:
-            track = self.queues[frame.group]
-            if frame.first != track.end + 1 or frame.last < frame.first:
+            archived_log = self.queues[frame.group]
+            if frame.first != archived_log.end + 1 or frame.last < frame.first:
                 raise ValueError(
                     f"round {round_.number} contains entries {frame.first} to {frame.last} of group "
-                    f"{frame.group}, which is archived up to {track.end}"
+                    f"{frame.group}, which is archived up to {archived_log.end}"
                 )
-            track.end, track.checksum = frame.last, frame.checksum
+            archived_log.end, archived_log.checksum = frame.last, frame.checksum
         behind = set(round_.behind)
-        for group, track in self.queues.items():
+        for group, archived_log in self.queues.items():
             if group not in behind:
-                track.verified, track.cut = track.end, round_.settled.get(str(group), track.end)
+                archived_log.verified, archived_log.cut = (
+                    archived_log.end,
+                    round_.settled.get(str(group), archived_log.end),
+                )
         for base in round_.bases:
             self.queues[base.group].base = base
         if round_.definitions is not None:

@@ -95,7 +95,7 @@ class RecoveredQueue:
     def blocks(self) -> Iterator[MessageBlock]:
         """Yield the unsettled messages in order, at their original positions. Raises BackupError."""
         state = self._state
-        base_cursor = _BaseCursor(self._base.messages() if self._base is not None else iter(()))
+        base_cursor = _BaseSnapshotCursor(self._base.messages() if self._base is not None else iter(()))
         entry_cursor = _EntryCursor(self._read_frame, iter(self._frames))
         for first, end in state.settled.gaps(state.settled.floor, state.next_position):
             while first < end:
@@ -113,7 +113,7 @@ class RecoveredQueue:
                 first = stop
 
 
-class _BaseCursor:
+class _BaseSnapshotCursor:
     """A forward-only cursor over the messages of a base snapshot."""
 
     def __init__(self, blocks: Iterator[MessageBlock]) -> None:

@@ -35,8 +35,8 @@ from brokers.features.backups.archive.manifest import (
     read_head,
     read_segment,
 )
-from brokers.features.backups.archive.manifest_writer import apply_round, read_carried_tracks
-from brokers.features.backups.archive.queue_index import Track, Tracks
+from brokers.features.backups.archive.manifest_writer import apply_round, read_initial_logs
+from brokers.features.backups.archive.queue_index import ArchivedLog, ArchivedLogs
 from brokers.features.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.errors import BackupError, StoreFailed
@@ -53,7 +53,7 @@ class RecoveryPoint:
     """
 
     moment: float
-    tracks: Tracks
+    archived_logs: ArchivedLogs
     segment: int
     round: int
     cluster_id: str
@@ -61,18 +61,22 @@ class RecoveryPoint:
     gaps: Sequence[Gap]
 
     @property
-    def queues(self) -> list[Track]:
+    def queues(self) -> list[ArchivedLog]:
         """The recoverable queues, sorted by virtual host and name."""
-        recoverable = [track for track in self.tracks.queues.values() if track.base is not None]
-        return sorted(recoverable, key=lambda track: track.key)
+        recoverable = [
+            archived_log
+            for archived_log in self.archived_logs.queues.values()
+            if archived_log.base is not None
+        ]
+        return sorted(recoverable, key=lambda archived_log: archived_log.key)
 
     @property
     def missing(self) -> list[Key]:
         """The queues that existed but have no usable base snapshot."""
-        keys = {track.key for track in self.tracks.queues.values()} | {
+        keys = {archived_log.key for archived_log in self.archived_logs.queues.values()} | {
             gap.queue for gap in self.gaps if gap.queue
         }
-        return sorted(keys - {track.key for track in self.queues})
+        return sorted(keys - {archived_log.key for archived_log in self.queues})
 
     def gaps_of(self, queues: Iterable[Sequence[str]] | None) -> list[Gap]:
         """Return the gaps that affect the queues with these keys, or any queue if ``queues`` is None."""
@@ -122,13 +126,13 @@ class ArchiveReader:
         segment, last_round = self._round_at(timestamp)
         while head.needs_earlier_round(last_round):
             segment, last_round = self._round_at(math.nextafter(last_round.moment, 0.0))
-        tracks = read_carried_tracks(self._store, self._keys, segment)
+        archived_logs = read_initial_logs(self._store, self._keys, segment)
         for round_ in segment.rounds:
             if round_.number <= last_round.number:
-                apply_round(tracks, round_)
+                apply_round(archived_logs, round_)
         return RecoveryPoint(
             last_round.moment,
-            tracks,
+            archived_logs,
             segment.number,
             last_round.number,
             segment.cluster_id,
@@ -138,7 +142,7 @@ class ArchiveReader:
 
     def definitions(self, point: RecoveryPoint) -> Definitions:
         """Return the cluster definitions at ``point``."""
-        file = point.tracks.definitions
+        file = point.archived_logs.definitions
         if file is None:
             raise BackupError(f"archive {self.name} has no definitions at that point in time")
         raw = get_file(self._store, self._keys, self.name, file, encrypted=self.encrypted)
@@ -151,55 +155,63 @@ class ArchiveReader:
         return definitions
 
     def locate_frames(
-        self, point: RecoveryPoint, queues: Sequence[Track]
+        self, point: RecoveryPoint, queues: Sequence[ArchivedLog]
     ) -> Generator[int, None, dict[int, FrameList]]:
         """Locate each queue's log entries from its base snapshot up to ``point``, and return them by Raft group.
 
         Yields the number of each scanned segment. Raises BackupError if data is missing, modified or out of
         order.
         """
-        bases = {track.group: _require_base(track) for track in queues}
+        bases = {archived_log.group: _require_base_snapshot(archived_log) for archived_log in queues}
         frame_lists = {group: FrameList(base.index) for group, base in bases.items()}
-        tracks = {track.group: track for track in queues}
-        needed = [track for track in queues if track.verified > bases[track.group].index]
-        low = min((bases[track.group].segment for track in needed), default=point.segment)
+        archived_logs = {archived_log.group: archived_log for archived_log in queues}
+        needed = [
+            archived_log for archived_log in queues if archived_log.verified > bases[archived_log.group].index
+        ]
+        low = min((bases[archived_log.group].segment for archived_log in needed), default=point.segment)
         for number in range(max(low, self.head.first), point.segment + 1):
             # An unreadable segment matters only if it has entries of these queues.
             segment = self._read_segment(number)
             for round_ in () if segment is None else segment.rounds:
                 for frame in round_.frames:
-                    track = tracks.get(frame.group)
+                    archived_log = archived_logs.get(frame.group)
                     # Earlier rounds may have entries with the same indexes from another timeline.
-                    if track and track.since <= round_.number <= point.round and frame.last <= track.verified:
+                    if (
+                        archived_log
+                        and archived_log.since <= round_.number <= point.round
+                        and frame.last <= archived_log.verified
+                    ):
                         frame_lists[frame.group].add(round_.chunk, frame)
             yield number
-        for track in queues:
-            if frame_lists[track.group].end < track.verified:
+        for archived_log in queues:
+            if frame_lists[archived_log.group].end < archived_log.verified:
                 causes = [
                     f": {error}" for number, error in self._errors.items() if low <= number <= point.segment
                 ]
                 raise BackupError(
-                    f"archive {self.name} has no entry {frame_lists[track.group].end + 1} "
-                    f"of queue {track.name!r} of vhost {track.vhost!r}{''.join(causes[:1])}"
+                    f"archive {self.name} has no entry {frame_lists[archived_log.group].end + 1} "
+                    f"of queue {archived_log.name!r} of vhost {archived_log.vhost!r}{''.join(causes[:1])}"
                 )
         return frame_lists
 
-    def recover_queue(self, track: Track, frames: FrameList) -> Generator[int, None, RecoveredQueue]:
+    def recover_queue(
+        self, archived_log: ArchivedLog, frames: FrameList
+    ) -> Generator[int, None, RecoveredQueue]:
         """Replay a queue's entries onto its base snapshot and return the result.
 
         Yields the last applied index after each batch of entries, for progress reporting. Raises BackupError.
         """
-        base = _require_base(track)
+        base = _require_base_snapshot(archived_log)
         reader = None
         if base.listing is not None:
             reader = BaseSnapshotReader(self._store, self._keys, self.name, base, encrypted=self.encrypted)
-        state = QueueState.from_arguments(dict(track.arguments)) if reader is None else reader.state()
+        state = QueueState.from_arguments(dict(archived_log.arguments)) if reader is None else reader.state()
         start = state.next_position
         try:
             for chunk, frame in frames:
                 for entry in self.entries(chunk, frame):
                     if entry.index > base.index:
-                        _apply_entry(state, entry, track.cut)
+                        _apply_entry(state, entry, archived_log.cut)
                         state.checksum = extend_checksum(state.checksum, entry)
                 if state.checksum != frame.checksum:
                     raise ValueError(f"entry {frame.last} belongs to another history than the base snapshot")
@@ -207,7 +219,7 @@ class ArchiveReader:
                 yield frame.last
         except (ValueError, StructError) as error:
             raise BackupError(
-                f"cannot replay the log of queue {track.name!r} of {track.vhost!r}: {error}"
+                f"cannot replay the log of queue {archived_log.name!r} of {archived_log.vhost!r}: {error}"
             ) from error
         return RecoveredQueue(self.entries, state, start, reader, frames)
 
@@ -266,12 +278,12 @@ class ArchiveReader:
         return following is not None and following.chain == segment.head.chain
 
 
-def _require_base(track: Track) -> BaseSnapshot:
-    base = track.base
+def _require_base_snapshot(archived_log: ArchivedLog) -> BaseSnapshot:
+    base = archived_log.base
     if base is None:
         raise BackupError(
-            f"the archive has no base snapshot of queue {track.name!r} of {track.vhost!r} at that point in "
-            "time"
+            f"the archive has no base snapshot of queue {archived_log.name!r} of {archived_log.vhost!r} "
+            "at that point in time"
         )
     return base
 

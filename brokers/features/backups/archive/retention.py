@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final
 
-from brokers.features.backups.archive.base_snapshots import base_folder
+from brokers.features.backups.archive.base_snapshots import base_snapshot_folder
 from brokers.features.backups.archive.manifest import ArchiveSegment
 from brokers.features.backups.archive.manifest_writer import ManifestWriter, load_segment
-from brokers.features.backups.archive.queue_index import Tracks
+from brokers.features.backups.archive.queue_index import ArchivedLogs
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.keys import Keys
 
@@ -49,7 +49,7 @@ def prune(
     in_progress = folders_in_progress()
     for folder in base_folders:
         if folder not in bases and folder not in in_progress:
-            store.remove_base(archive, folder)
+            store.remove_base_snapshot(archive, folder)
 
 
 def _scan_segments(
@@ -61,9 +61,13 @@ def _scan_segments(
     bases: set[str | None] = set()
     definitions: set[str] = set()
 
-    def keep(tracks: Tracks) -> None:
-        bases.update(base_folder(base) for track in tracks.queues.values() if (base := track.base))
-        definitions.update([tracks.definitions.path] if tracks.definitions else [])
+    def keep(archived_logs: ArchivedLogs) -> None:
+        bases.update(
+            base_snapshot_folder(base)
+            for archived_log in archived_logs.queues.values()
+            if (base := archived_log.base)
+        )
+        definitions.update([archived_logs.definitions.path] if archived_logs.definitions else [])
 
     for number in range(head.pivot, head.segment + 1):
         if (loaded := load_segment(store, keys, head.archive, number)) is None:
@@ -74,16 +78,16 @@ def _scan_segments(
             pivot, first = segment, number
             bases.clear()
             definitions.clear()
-            for track in carry.queues.values():
-                base = track.base
-                if base is None or track.end > base.index:
+            for archived_log in carry.queues.values():
+                base = archived_log.base
+                if base is None or archived_log.end > base.index:
                     first = min(first, head.first if base is None else base.segment)
         keep(carry)
         for round_ in segment.rounds:
-            bases |= {base_folder(base) for base in round_.bases}
+            bases |= {base_snapshot_folder(base) for base in round_.bases}
             if round_.definitions is not None:
                 definitions.add(round_.definitions.path)
-    keep(manifest.tracks)
+    keep(manifest.archived_logs)
     return pivot, first, bases, definitions
 
 

@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
 from brokers.features.backups.archive.manifest import create_archive
-from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
 from brokers.features.backups.errors import BackupError
@@ -104,10 +104,15 @@ def open_archiver(row: Archive) -> Archiver:
     return archiver
 
 
-def _record_deletions(row: Archive, tracks: Sequence[Track], last_archived: float, moment: float) -> None:
+def _record_deletions(
+    row: Archive, archived_logs: Sequence[ArchivedLog], last_archived: float, moment: float
+) -> None:
     values = {"archive": row, "deleted": _to_datetime(moment), "last_archived": last_archived}
     DeletedQueue.objects.bulk_create(
-        [DeletedQueue(group=track.group, vhost=track.vhost, name=track.name, **values) for track in tracks],
+        [
+            DeletedQueue(group=archived_log.group, vhost=archived_log.vhost, name=archived_log.name, **values)
+            for archived_log in archived_logs
+        ],
         ignore_conflicts=True,
     )
 

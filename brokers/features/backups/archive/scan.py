@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from brokers.features.backups.archive.base_snapshots import BaseSnapshotReader, base_folder
+from brokers.features.backups.archive.base_snapshots import BaseSnapshotReader, base_snapshot_folder
 from brokers.features.backups.archive.coverage import Gap
 from brokers.features.backups.archive.manifest import ArchiveSegment, BaseSnapshot, read_segment, segment_path
 from brokers.features.backups.archive.manifest_writer import ManifestWriter, load_segment
-from brokers.features.backups.archive.queue_index import Tracks
+from brokers.features.backups.archive.queue_index import ArchivedLogs
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.errors import BackupError, StoreUnavailable
 from brokers.features.backups.keys import Keys
@@ -57,20 +57,22 @@ class _Damage:
     log_segment: int = 0
     """The last segment that has lost log entries."""
 
-    def affected_groups(self, tracks: Tracks) -> set[int]:
-        """Return the groups whose recovery from the state ``tracks`` may need a damaged file."""
+    def affected_groups(self, archived_logs: ArchivedLogs) -> set[int]:
+        """Return the groups whose recovery from the state ``archived_logs`` may need a damaged file."""
         folders = {path.rpartition("/")[0] for path in self.paths}
         return {
             group
-            for group, track in tracks.queues.items()
-            if (base := track.base) is None
-            or base_folder(base) in folders
-            or (track.end > base.index and base.segment <= self.log_segment)
+            for group, archived_log in archived_logs.queues.items()
+            if (base := archived_log.base) is None
+            or base_snapshot_folder(base) in folders
+            or (archived_log.end > base.index and base.segment <= self.log_segment)
         }
 
-    def affects(self, tracks: Tracks) -> bool:
-        has_definitions = tracks.definitions is None or tracks.definitions.path not in self.paths
-        return not has_definitions or bool(self.affected_groups(tracks))
+    def affects(self, archived_logs: ArchivedLogs) -> bool:
+        has_definitions = (
+            archived_logs.definitions is None or archived_logs.definitions.path not in self.paths
+        )
+        return not has_definitions or bool(self.affected_groups(archived_logs))
 
 
 def _read_or_none(read: Callable[[], T]) -> T | None:
@@ -84,7 +86,7 @@ def _read_or_none(read: Callable[[], T]) -> T | None:
         return None
 
 
-class Scan:
+class IntegrityScan:
     """Compares the files in the store with the manifest, a little in each round."""
 
     def __init__(self, store: ArchiveStore, keys: Keys, manifest: ManifestWriter) -> None:
@@ -163,7 +165,7 @@ class Scan:
             return []
         loaded = self._load_segment(number)
         if loaded is None or not self._is_linked(loaded[0]):
-            self._report(number, segment_path(number), self._last_moment_before(number))
+            self._report(number, segment_path(number), self._last_round_time_before(number))
             return []
         segment, carry = loaded
         start = segment.rounds[0].moment if segment.rounds else head.moment
@@ -173,8 +175,8 @@ class Scan:
             number > head.pivot and (number - 1, segment_path(number - 1)) in self._known
         ):
             files += [(carry.definitions, start)] if carry.definitions else []
-            for track in carry.queues.values():
-                files += [(file, start) for file in self._files_of(segment, track.base)]
+            for archived_log in carry.queues.values():
+                files += [(file, start) for file in self._files_of(segment, archived_log.base)]
         for round_ in segment.rounds:
             extents += [
                 _Extent(round_.chunk, f.offset, f.size, f.sha256, round_.moment) for f in round_.frames
@@ -192,13 +194,13 @@ class Scan:
         following = self._read_segment(segment.number + 1)
         return following is None or following.chain == segment.head.chain
 
-    def _load_segment(self, number: int) -> tuple[ArchiveSegment, Tracks] | None:
+    def _load_segment(self, number: int) -> tuple[ArchiveSegment, ArchivedLogs] | None:
         return _read_or_none(lambda: load_segment(self._store, self._keys, self._name, number))
 
     def _read_segment(self, number: int) -> ArchiveSegment | None:
         return _read_or_none(lambda: read_segment(self._store, self._keys, self._name, number))
 
-    def _last_moment_before(self, number: int) -> float:
+    def _last_round_time_before(self, number: int) -> float:
         head = self._manifest.head
         for earlier in range(number - 1, head.first - 1, -1):
             if (segment := self._read_segment(earlier)) is not None and segment.rounds:
@@ -269,4 +271,4 @@ class Scan:
                 current.log_segment = max(current.log_segment, damage.log_segment)
         self._manifest.add_gaps(gaps)
         if current is not None:
-            self._manifest.restart(current.affected_groups(self._manifest.tracks), current.start)
+            self._manifest.restart(current.affected_groups(self._manifest.archived_logs), current.start)

@@ -88,7 +88,7 @@ class ArchiveStore(Store):
             except OSError as error:
                 raise storage_error(f"cannot delete {file} of archive {name}", error) from error
 
-    def remove_base(self, name: str, folder: str) -> None:
+    def remove_base_snapshot(self, name: str, folder: str) -> None:
         """Delete a base snapshot, its listing first, so that a partial one never looks complete."""
         if not FOLDER_PATTERN.fullmatch(folder) or "/" not in folder:
             raise BackupError(f"{folder!r:.100} is not a base snapshot folder")

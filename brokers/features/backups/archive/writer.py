@@ -34,11 +34,11 @@ from brokers.features.backups.archive.coverage import (
     retention_start,
 )
 from brokers.features.backups.archive.log_reader import EntryCompacted, LogReader
-from brokers.features.backups.archive.manifest import BaseSnapshot, Round, TrackStart
+from brokers.features.backups.archive.manifest import ArchivedLogStart, BaseSnapshot, Round
 from brokers.features.backups.archive.manifest_writer import ManifestWriter
-from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.retention import prune
-from brokers.features.backups.archive.scan import Scan
+from brokers.features.backups.archive.scan import IntegrityScan
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
@@ -58,7 +58,7 @@ READ_RETRY_S: Final = 30.0
 """A log that no replica can read for this long, as after damage to an entry, restarts from a snapshot."""
 
 _Heads = Mapping[int, LogHead]
-DeletionListener = Callable[[Sequence[Track], float, float], None]
+DeletionListener = Callable[[Sequence[ArchivedLog], float, float], None]
 """Receives the deleted queues, the last archived time, and the time of the round that found them missing."""
 
 
@@ -114,7 +114,7 @@ class Archiver:
         self._keys = keys
         self._store = store
         self._name = name
-        self._open_archive: tuple[ManifestWriter, Scan] | None = None
+        self._open_archive: tuple[ManifestWriter, IntegrityScan] | None = None
         self._last_known_round = 0
         self._declared: TopologySnapshot | None = None
         self._declared_by: tuple[str, str] | None = None
@@ -137,14 +137,14 @@ class Archiver:
         self._last_known_round = last_known_round
         self._open()
 
-    def _open(self) -> tuple[ManifestWriter, Scan]:
+    def _open(self) -> tuple[ManifestWriter, IntegrityScan]:
         for group in list(self._jobs):
             self._cancel_snapshot(group)
         self._written = None
         manifest = ManifestWriter.open(
             self._store, self._keys, self._name, self._cluster_name, self._last_known_round
         )
-        self._open_archive = manifest, Scan(self._store, self._keys, manifest)
+        self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
         return self._open_archive
 
     def close(self) -> None:
@@ -161,9 +161,9 @@ class Archiver:
         manifest, scan = self._open_archive or self._open()
         try:
             manifest.check_head()
-            groups = set(manifest.tracks.queues)
+            groups = set(manifest.archived_logs.queues)
             scan.check()
-            for group in groups - set(manifest.tracks.queues):
+            for group in groups - set(manifest.archived_logs.queues):
                 self._cancel_snapshot(group)
             status = self._write_round(manifest, settings)
         except BackupError:
@@ -173,8 +173,10 @@ class Archiver:
         return status
 
     def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> ArchiveStatus:
-        moment = _next_moment(manifest)
-        read_indexes = {group: track.end for group, track in manifest.tracks.queues.items()}
+        moment = _next_round_time(manifest)
+        read_indexes = {
+            group: archived_log.end for group, archived_log in manifest.archived_logs.queues.items()
+        }
         declared, first_heads = self._poll_topology(read_indexes)
         boots = self._reader.boots
         heads = self._reader.heads(declared, read_indexes)
@@ -193,7 +195,7 @@ class Archiver:
             queue.group: queue.key for queue in declared.queues
         }
         # A queue whose archived state is dropped has no recent state either, however short its gap is.
-        dropped = {manifest.tracks.queues[group].key for group in round_.gone}
+        dropped = {manifest.archived_logs.queues[group].key for group in round_.gone}
         lagging: dict[Key, Reason] = {
             keys[group]: "restart" if keys[group] in dropped or group in self._restarts else "lag"
             for group in round_.behind
@@ -207,7 +209,7 @@ class Archiver:
             self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
             since = retention_start(manifest.head.gaps, moment, settings.retention_s)
             prune(self._store, self._keys, manifest, since, self._folders_in_progress)
-        head, queues = manifest.head, len(manifest.tracks.queues)
+        head, queues = manifest.head, len(manifest.archived_logs.queues)
         return ArchiveStatus(
             head.complete,
             head.earliest,
@@ -243,7 +245,7 @@ class Archiver:
 
     def _change_cluster(self, manifest: ManifestWriter, cluster_id: str) -> None:
         if manifest.head.round:
-            self._restarts |= dict.fromkeys((METADATA_GROUP, *manifest.tracks.queues), "timeline")
+            self._restarts |= dict.fromkeys((METADATA_GROUP, *manifest.archived_logs.queues), "timeline")
             manifest.start_segment(cluster_id)
         else:
             manifest.segment = replace(manifest.segment, cluster_id=cluster_id)
@@ -254,8 +256,8 @@ class Archiver:
         """Return the groups that start again in this round. Cancel the snapshots that may have another history."""
         restarts, self._restarts = self._restarts, {}
         queues = {queue.group: queue for queue in declared.queues}
-        for group, track in manifest.tracks.queues.items():
-            if group in queues and not _is_same_queue(queues[group], track):
+        for group, archived_log in manifest.archived_logs.queues.items():
+            if group in queues and not _is_same_queue(queues[group], archived_log):
                 restarts[group] = "timeline"  # the group ID was used again
         for group, job in list(self._jobs.items()):
             # A queue's history can be replaced only if all of its nodes restart.
@@ -273,12 +275,16 @@ class Archiver:
         if self._on_deleted is None or not round_.gone:
             return
         current = {(queue.group, queue.key) for queue in declared.queues}
-        tracks = [
-            track
+        archived_logs = [
+            archived_log
             for group in round_.gone
-            if (group, (track := manifest.tracks.queues[group]).key) not in current
+            if (group, (archived_log := manifest.archived_logs.queues[group]).key) not in current
         ]
-        if deleted := [track for track in tracks if not track.delayed and track.base is not None]:
+        if deleted := [
+            archived_log
+            for archived_log in archived_logs
+            if not archived_log.delayed and archived_log.base is not None
+        ]:
             self._on_deleted(deleted, manifest.head.moment, round_.moment)
 
     def _build_round(
@@ -294,31 +300,37 @@ class Archiver:
         """Store the new log entries. Return their manifest record and whether more work is waiting."""
         number = manifest.head.round + 1
         queues = {q.group: q for q in declared.queues}
-        gone = [group for group in manifest.tracks.queues if group not in queues or group in restarts]
-        existing = {group: track for group, track in manifest.tracks.queues.items() if group not in gone}
-        started = self._start_tracks(
+        gone = [group for group in manifest.archived_logs.queues if group not in queues or group in restarts]
+        existing = {
+            group: archived_log
+            for group, archived_log in manifest.archived_logs.queues.items()
+            if group not in gone
+        }
+        started = self._start_archiving_logs(
             [q for group, q in queues.items() if group not in existing], heads, manifest
         )
-        tracks = existing | {item.group: Track.from_start(item, number) for item in started}
+        archived_logs = existing | {item.group: ArchivedLog.from_start(item, number) for item in started}
         self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
         chunk = RoundFile.empty(self._name, self._keys)
         # The groups that this round archives completely, and the index up to which their settlements apply.
         cuts: dict[int, int] = {}
-        for track in self._round_robin(tracks):
-            group = track.group
+        for archived_log in self._round_robin(archived_logs):
+            group = archived_log.group
             if (
                 group in first_heads
                 and group in heads
-                and self._copy_log(chunk, queues[group], track, heads[group])
+                and self._copy_log(chunk, queues[group], archived_log, heads[group])
             ):
-                cuts[group] = max(track.cut, min(first_heads[group].index, heads[group].index))
+                cuts[group] = max(archived_log.cut, min(first_heads[group].index, heads[group].index))
         bases = [
             BaseSnapshot(item.group, 0, moment, manifest.segment.number) for item in started if item.end == 0
         ]
         bases += self._collect_snapshots(cuts)
         with_base = {base.group for base in bases}
         behind = {
-            group for group in queues if group not in cuts or not (group in with_base or tracks[group].base)
+            group
+            for group in queues
+            if group not in cuts or not (group in with_base or archived_logs[group].base)
         }
         behind |= {METADATA_GROUP} - first_heads.keys()
         if chunk.frames:
@@ -337,9 +349,9 @@ class Archiver:
         )
         return item, bool(self._restarts) or chunk.raw_bytes >= MAX_ROUND_BYTES
 
-    def _start_tracks(
+    def _start_archiving_logs(
         self, queues: list[LoggedQueue], heads: _Heads, manifest: ManifestWriter
-    ) -> list[TrackStart]:
+    ) -> list[ArchivedLogStart]:
         """Start archiving new queues, from the first log entry or from a base snapshot's index."""
         started = []
         for queue in queues:
@@ -349,16 +361,18 @@ class Archiver:
             if job is not None:
                 # A snapshot that was opened after the poll can be ahead of the head.
                 if job.index is not None and job.index <= head.index:
-                    started.append(_track_start(queue, job.index, job.checksum))
+                    started.append(_build_log_start(queue, job.index, job.checksum))
             elif head.index <= MAX_FULL_LOG_ENTRIES and queue.group not in self._needs_snapshot:
-                started.append(_track_start(queue, 0, 0))
+                started.append(_build_log_start(queue, 0, 0))
             else:
                 self._start_snapshot(queue, manifest, head.index)
         return started
 
-    def _copy_log(self, chunk: RoundFile, queue: LoggedQueue, track: Track, head: LogHead) -> bool:
+    def _copy_log(
+        self, chunk: RoundFile, queue: LoggedQueue, archived_log: ArchivedLog, head: LogHead
+    ) -> bool:
         """Add the new log entries up to ``MAX_ROUND_BYTES``. Return whether the log then equals the leader's."""
-        group, end, checksum = track.group, track.end, track.checksum
+        group, end, checksum = archived_log.group, archived_log.end, archived_log.checksum
         nodes = sorted(queue.nodes, key=lambda node: (node == head.node, (hash(node) ^ group) & 1, node))
         frames, job = self._reader.frames(group, nodes, end + 1, head.index), self._jobs.get(group)
         try:
@@ -385,7 +399,7 @@ class Archiver:
             return False
         if (end, checksum) != (head.index, head.checksum):
             self._restarts[group] = "timeline"
-            if not track.verified:  # reading this log from its start again would give the same result
+            if not archived_log.verified:  # reading this log from its start again would give the same result
                 self._needs_snapshot.add(group)
         return group not in self._restarts
 
@@ -412,15 +426,15 @@ class Archiver:
     def _schedule_snapshots(
         self,
         queues: Mapping[int, LoggedQueue],
-        tracks: Mapping[int, Track],
+        archived_logs: Mapping[int, ArchivedLog],
         manifest: ManifestWriter,
         stale_before: float,
     ) -> None:
         """Start a base snapshot of each queue that has none, or that has changed and whose snapshot is too old."""
-        for group, track in tracks.items():
-            newest = track.base
-            if newest is None or (newest.made <= stale_before and track.end > newest.index):
-                self._start_snapshot(queues[group], manifest, track.end, track.checksum)
+        for group, archived_log in archived_logs.items():
+            newest = archived_log.base
+            if newest is None or (newest.made <= stale_before and archived_log.end > newest.index):
+                self._start_snapshot(queues[group], manifest, archived_log.end, archived_log.checksum)
 
     def _start_snapshot(
         self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int, checksum: int | None = None
@@ -446,23 +460,23 @@ class Archiver:
 
     # -- helpers
 
-    def _round_robin(self, tracks: Mapping[int, Track]) -> Iterator[Track]:
+    def _round_robin(self, archived_logs: Mapping[int, ArchivedLog]) -> Iterator[ArchivedLog]:
         """Yield all archived queues, rotating the order so that a long log cannot starve others."""
-        groups = list(tracks)
+        groups = list(archived_logs)
         self._rotation_offset = (self._rotation_offset + 1) % max(1, len(groups))
         for group in groups[self._rotation_offset :] + groups[: self._rotation_offset]:
-            yield tracks[group]
+            yield archived_logs[group]
 
     def _store_definitions(
         self, manifest: ManifestWriter, declared: TopologySnapshot, number: int
     ) -> File | None:
-        if self._written is declared and manifest.tracks.definitions is not None:
+        if self._written is declared and manifest.archived_logs.definitions is not None:
             return None
         raw = json.dumps(declared.definitions).encode()
         return put_file(self._store, self._keys, self._name, f"definitions/{number:010}.json.zst", raw)
 
 
-def _next_moment(manifest: ManifestWriter) -> float:
+def _next_round_time(manifest: ManifestWriter) -> float:
     """Return the time of the next round.
 
     Round times must increase. If the clock was set back, the repeated time range is recorded as a gap.
@@ -477,7 +491,7 @@ def _next_moment(manifest: ManifestWriter) -> float:
     return max(now, round(head.moment + 0.001, 3))
 
 
-def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | Track) -> bool:
+def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | ArchivedLog) -> bool:
     # An argument that is NaN does not equal itself.
     has_same_arguments = queue.arguments == other.arguments or canonical_json(
         queue.arguments
@@ -485,7 +499,7 @@ def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | Track) -> bool:
     return queue.key == other.key and has_same_arguments
 
 
-def _track_start(queue: LoggedQueue, end: int, checksum: int) -> TrackStart:
-    return TrackStart(
+def _build_log_start(queue: LoggedQueue, end: int, checksum: int) -> ArchivedLogStart:
+    return ArchivedLogStart(
         queue.group, queue.vhost, queue.name, dict(queue.arguments), end, checksum, queue.delayed
     )

@@ -16,8 +16,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.features.backups import console_database
 from brokers.features.backups.archive.coverage import Gap
-from brokers.features.backups.archive.extract import extract, select_tracks
-from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.extract import extract, select_archived_logs
+from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.consistent_cut import list_sources
@@ -30,7 +30,7 @@ from brokers.features.backups.discovery import (
 from brokers.features.backups.errors import BackupError, StoreUnavailable
 from brokers.features.backups.integrity import check_backup, store_mismatch
 from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import Manifest, SkippedQueue, read_manifest, unavailable_entry
+from brokers.features.backups.manifest import Manifest, SkippedQueue, read_manifest, unavailable_queue_entry
 from brokers.features.backups.selection import BackupScope, Selection, describe_selection
 from brokers.features.backups.store import Store
 from brokers.features.backups.writer import BackupWriter, list_skipped_queues
@@ -216,7 +216,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             "removed_messages": backup.removed_messages,
             "converted": sum(backup.queues.values_list("converted", flat=True)),
             "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
-            **partial_fields([SkippedQueue(**row) for row in backup.unavailable]),
+            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
         }
 
     def verify_result(
@@ -284,7 +284,7 @@ def _read_back(result: Mapping[str, Any], selection: Selection) -> Iterator[str]
             }
 
 
-def partial_fields(unavailable: Sequence[SkippedQueue]) -> dict[str, Any]:
+def partial_backup_fields(unavailable: Sequence[SkippedQueue]) -> dict[str, Any]:
     """Return the result fields that mark a backup as partial if any queues were ``unavailable``."""
     keys = dict.fromkeys(row.key for row in unavailable)
     return {"partial": bool(keys), "unavailable": [list(key) for key in keys]}
@@ -456,7 +456,7 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         self, row: models.Cluster, cluster: Cluster, params: RecoveryParameters
     ) -> Plan[RecoveryParameters]:
         archived, point = recovery_point(params)
-        queues = select_tracks(point, params.queues)
+        queues = select_archived_logs(point, params.queues)
         name = recovered_backup_name(row, point)
         resolved = params.replace(name=name)
         is_idle = not any(gap.overlaps(point.moment, params.at) for gap in archived.head.gaps)
@@ -478,19 +478,19 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
                     gettext("MQ_BACKUP_KEY was set or unset during this recovery; start a new recovery")
                 )
             archived, point = recovery_point(job.params)
-            tracks = select_tracks(point, job.params.queues)
+            archived_logs = select_archived_logs(point, job.params.queues)
             if job.params.queues is None:
                 reason = gettext("The archive had no base snapshot of the queue at that time.")
-                backup.skipped_queues = [unavailable_entry(key, 0, reason) for key in point.missing]
+                backup.skipped_queues = [unavailable_queue_entry(key, 0, reason) for key in point.missing]
             last_report_at = 0.0
-            for at in extract(archived, point, tracks, backup, keys):
+            for at in extract(archived, point, archived_logs, backup, keys):
                 # A queue's state is computed in memory, so another worker cannot resume partway through it.
                 if not at.is_mid_queue or time.monotonic() - last_report_at >= PROGRESS_INTERVAL_S:
                     last_report_at = time.monotonic()
                     yield Step(
                         {"backup": backup.pk},
                         at.queues,
-                        len(tracks),
+                        len(archived_logs),
                         0,
                         at.note,
                         is_uninterruptible=at.is_mid_queue,
@@ -505,10 +505,10 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
             "backup": backup.pk,
             "name": backup.name,
             "moment": point.moment,
-            "queues": len(tracks),
+            "queues": len(archived_logs),
             "messages": backup.messages,
             "bytes": backup.size,
-            **partial_fields([SkippedQueue(**row) for row in backup.unavailable]),
+            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
         }
 
     def verify_result(
@@ -530,7 +530,9 @@ def recovered_backup_name(row: models.Cluster, point: RecoveryPoint) -> str:
     return f"{row.slug}-at-{datetime.fromtimestamp(point.moment, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
 
 
-def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, idle_s: float) -> Iterator[str]:
+def _recovery_lines(
+    point: RecoveryPoint, queues: Sequence[ArchivedLog], name: str, idle_s: float
+) -> Iterator[str]:
     yield format_plural(
         "The state of %(count)s queue and all definitions at %(timestamp)s, the latest archived point up to "
         "the requested time, will be saved as backup %(name)s in %(store)s.",
@@ -541,7 +543,7 @@ def _recovery_lines(point: RecoveryPoint, queues: Sequence[Track], name: str, id
         name=name,
         store=Store().url,
     )
-    stored = sum(base.stored for track in queues if (base := track.base) is not None)
+    stored = sum(base.stored for archived_log in queues if (base := archived_log.base) is not None)
     yield gettext(
         "The base snapshots (%(size)s stored) and all later changes will be read, verified and applied. "
         "The number of unsettled messages is known only afterward."

@@ -19,18 +19,18 @@ from brokers.features.backups.message_loader import RestoreCursor, RestoreTarget
 from brokers.features.backups.operations.backup import (
     backs_up_history,
     owner_of_backup,
-    partial_fields,
+    partial_backup_fields,
     partial_warnings,
 )
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
 from brokers.features.backups.operations.restore_definitions import (
     ACCESS_SECTIONS,
-    RestoredDefinitions,
+    DefinitionsToRestore,
     RestoreParameters,
 )
 from brokers.features.backups.operations.restore_messages import (
-    counts_before,
-    restore_tallies,
+    count_restored_messages,
+    read_initial_counts,
     restore_transfers,
 )
 from brokers.features.backups.reader import BackupReader, select_queues
@@ -44,7 +44,7 @@ from brokers.framework.operations.base import (
     Step,
     refuse_if,
 )
-from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
 from brokers.framework.operations.risks import Risk, is_accepted, risk_refusal, risks_of_alterations
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, Access
@@ -76,11 +76,11 @@ class _RestoreScope:
         self._content = cluster.content()
         self._params = params
 
-    def definitions(self) -> RestoredDefinitions:
+    def definitions(self) -> DefinitionsToRestore:
         """Compare the definitions with the cluster's current ones."""
         selection = self._params.queues
         is_selective = self.archive.manifest.is_selective if selection is None else bool(selection)
-        return RestoredDefinitions(
+        return DefinitionsToRestore(
             self._content, self.saved, self.queues, self.renaming, self._params, is_selective=is_selective
         )
 
@@ -203,7 +203,7 @@ class Restore(MessageTransfer[RestoreParameters]):
                 "created": max(0, cursor["before"]["absent"] - len(missing)),
                 "missing": missing,
             }
-            cursor["counts"] = counts_before(cluster, scope.targets, after.cluster[1], missing)
+            cursor["counts"] = read_initial_counts(cluster, scope.targets, after.cluster[1], missing)
             yield Step(dict(cursor), 0, total, 0, gettext("created the definitions"))
         counts = cursor["counts"] = list(cursor["counts"])
         # A target that could not be created stays in the list, because the cursor refers to positions in it.
@@ -238,7 +238,7 @@ class Restore(MessageTransfer[RestoreParameters]):
                 yield Step({**cursor, "counts": list(counts)}, handled, total, cost, note)
                 cost = unsaved_bytes = 0
                 last_checkpoint_at = time.monotonic()
-        return {**self.partial_result(cursor), "counts": counts, **partial_fields(scope.unavailable())}
+        return {**self.partial_result(cursor), "counts": counts, **partial_backup_fields(scope.unavailable())}
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message counts, and the definitions that were created, are missing, or exist and differ."""
@@ -253,11 +253,11 @@ class Restore(MessageTransfer[RestoreParameters]):
             "may_have_duplicates": cursor.get("may_have_duplicates", False),
         }
 
-    def tallies(
+    def compare_counts(
         self, cluster: Cluster, params: RestoreParameters, result: Mapping[str, Any]
-    ) -> Iterable[Tally]:
+    ) -> Iterable[CountComparison]:
         scope = _RestoreScope(cluster, params)
-        return restore_tallies(cluster, scope.saved, scope.targets, result["counts"])
+        return count_restored_messages(cluster, scope.saved, scope.targets, result["counts"])
 
     def other_problems(
         self, cluster: Cluster, params: RestoreParameters, result: Mapping[str, Any]

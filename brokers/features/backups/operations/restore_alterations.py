@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from brokers.adapters.entries import headers_in
+from brokers.adapters.entries import iter_content_headers
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, Alteration, ClientPublisher, properties_of
 from brokers.features.backups.manifest import File
 from brokers.features.backups.message_loader import RestoreTarget
@@ -20,7 +20,7 @@ def alterations_in_part(
     """Count the restored messages of one file by alteration."""
     counts: Counter[Alteration] = Counter()
     for header, messages in Counter(
-        headers_in(clip_blocks(archive.read_part(part), *target.position_range))
+        iter_content_headers(clip_blocks(archive.read_part(part), *target.position_range))
     ).items():
         counts.update(dict.fromkeys(publisher.alterations(properties_of(header)), messages))
     # The conversion from AMQP 1.0 happens in the backup, whose manifest counts it.

@@ -68,7 +68,7 @@ class RestoreParameters(TransferParameters):
     )
 
 
-class RestoredDefinitions:
+class DefinitionsToRestore:
     """The definitions that a restore with ``params`` has to create, compared with the cluster's.
 
     The cluster is read once, when it is first needed.

@@ -6,8 +6,8 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from brokers.adapters.definition_items import Definitions, Item, items_of, policies_in
-from brokers.adapters.entries import priorities_in
+from brokers.adapters.definition_items import Definitions, Item, extract_policies, items_of
+from brokers.adapters.entries import collect_priorities
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
 from brokers.adapters.policy_matching import PolicyMatcher
@@ -18,18 +18,18 @@ from brokers.features.backups.parts import clip_blocks
 from brokers.features.backups.reader import BackupReader
 from brokers.features.backups.required_definitions import queue_from_definition, saved_arguments
 from brokers.framework.operations.conservation import (
-    Tally,
+    CountComparison,
     Transfer,
     baseline_of,
-    count_retained,
+    compare_destination_depth,
     preflight,
-    recount_bounded,
+    recount_length_limited_queues,
 )
 from brokers.utils.naming import queue_name
 
 MAX_SCANNED_BYTES: Final = 128 << 20
 """Unpacked bytes that one plan reads to find the priorities of messages. Beyond that they count as unknown."""
-_ISOLATED: Final = "\0"
+_POLICY_FREE_VHOST_PREFIX: Final = "\0"
 """A prefix that no real virtual host has, so that none of the cluster's policies applies."""
 
 
@@ -41,11 +41,11 @@ def restore_transfers(
     new_queues = [queue_from_definition(item.row) for item in created if item.section == "queues"]
     queues = {queue.key: queue for queue in new_queues} | existing
     targets = [target for target in targets if target.key in queues]
-    policies = policies_in(created)
+    policies = extract_policies(created)
     behaviors = cluster.topology().behaviors(list(queues.values()), policies)
     sources = _source_behaviors(cluster, archive.definitions(), targets)
     filled = [existing[key] for key in existing.keys() & {target.key for target in targets}]
-    queues |= {queue.key: queue for queue in recount_bounded(cluster, filled, behaviors)}
+    queues |= {queue.key: queue for queue in recount_length_limited_queues(cluster, filled, behaviors)}
     budget = MAX_SCANNED_BYTES
     for target in targets:
         saved, key = target.saved, (target.key[0], target.key[1])
@@ -72,7 +72,7 @@ def _affected_by_policies(
         )
         # Counting needs a connection per queue, so it is done only where the count can matter.
         if unknown.source != unknown.behavior and any(preflight(unknown)):
-            [current] = recount_bounded(cluster, [cluster.recount(queue)], after)
+            [current] = recount_length_limited_queues(cluster, [cluster.recount(queue)], after)
             yield replace(unknown, messages=current.messages, bytes=current.bytes)
 
 
@@ -80,7 +80,7 @@ def _source_behaviors(
     cluster: Cluster, saved: Definitions, targets: Sequence[RestoreTarget]
 ) -> dict[QueueKey, QueueBehavior]:
     """Return the effective settings that the backed-up queues had, under the policies in the backup."""
-    policies = policies_in(items_of(saved))
+    policies = extract_policies(items_of(saved))
     arguments = saved_arguments(saved, [target.saved for target in targets])
     queues = [
         queue_from_definition({"vhost": key[0], "name": key[1], "arguments": row})
@@ -92,16 +92,19 @@ def _source_behaviors(
         }
     # Only RabbitMQ's backups have a time index. They do not record the release, so the destination's rules apply.
     behaviors = cluster.topology().behaviors(
-        [replace(queue, vhost=_ISOLATED + queue.vhost) for queue in queues],
-        [replace(policy, vhost=_ISOLATED + policy.vhost) for policy in policies],
+        [replace(queue, vhost=_POLICY_FREE_VHOST_PREFIX + queue.vhost) for queue in queues],
+        [replace(policy, vhost=_POLICY_FREE_VHOST_PREFIX + policy.vhost) for policy in policies],
     )
-    return {(vhost.removeprefix(_ISOLATED), name): behavior for (vhost, name), behavior in behaviors.items()}
+    return {
+        (vhost.removeprefix(_POLICY_FREE_VHOST_PREFIX), name): behavior
+        for (vhost, name), behavior in behaviors.items()
+    }
 
 
 def priorities_of(archive: BackupReader, target: RestoreTarget) -> frozenset[int | None]:
     """Return the distinct values of the ``priority`` property among the messages of ``target``."""
     blocks = (block for part in target.saved.parts for block in archive.read_part(part))
-    return priorities_in(clip_blocks(blocks, *target.position_range))
+    return collect_priorities(clip_blocks(blocks, *target.position_range))
 
 
 def _current_queues(
@@ -118,10 +121,10 @@ def _current_queues(
     return {queue.key: queue for queue in cluster.recount_all(queues)}
 
 
-def counts_before(
+def read_initial_counts(
     cluster: Cluster, targets: Sequence[RestoreTarget], present: Definitions, missing: Container[str]
 ) -> list[dict[str, Any]]:
-    """Return the initial counts of each destination queue, which the restore updates and ``restore_tallies`` reads.
+    """Return the initial counts of each destination queue, which the restore updates and finally verifies.
 
     ``missing`` has the labels of the definitions that could not be created.
     """
@@ -135,12 +138,12 @@ def counts_before(
     return records
 
 
-def restore_tallies(
+def count_restored_messages(
     cluster: Cluster,
     definitions: Definitions,
     targets: Sequence[RestoreTarget],
     records: Sequence[Mapping[str, Any]],
-) -> Iterator[Tally]:
+) -> Iterator[CountComparison]:
     """Read the final counts of ``targets``, given the backup's ``definitions`` and the ``records`` of the run."""
     queues = _current_queues(cluster, targets, cluster.content().definitions()[1])
     behaviors = cluster.topology().behaviors(list(queues.values()))
@@ -150,13 +153,13 @@ def restore_tallies(
         expected = written + record["refused"]
         if target.position_range == (0, MAX_POSITION) or record["skipped"]:
             expected = saved.count_in_range(*target.position_range)
-        tally = Tally(queue_name(*target.key[:2]), expected, written)
+        comparison = CountComparison(queue_name(*target.key[:2]), expected, written)
         if written and not saved.delayed:
             if (queue := queues.get(target.key)) is None:
-                tally = replace(tally, arrived=0)
+                comparison = replace(comparison, arrived=0)
             elif baseline := record.get("baseline"):
                 source = sources[saved.vhost, saved.name]
                 transfer = Transfer(queue, behaviors[queue.key], written, saved.bytes, source)
-                retained = count_retained(transfer, baseline)
-                tally = replace(retained, expected=retained.expected + expected - written)
-        yield tally
+                retained = compare_destination_depth(transfer, baseline)
+                comparison = replace(retained, expected=retained.expected + expected - written)
+        yield comparison

@@ -10,12 +10,12 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import policies_in
+from brokers.adapters.definition_items import extract_policies
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.features.backups.archive.coverage import MAX_STALENESS_S, Gap
-from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.recovered_queue import RecoveredQueue
 from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.features.backups.manifest import SavedQueue
@@ -28,11 +28,16 @@ from brokers.features.backups.operations.backup import (
     recovery_warnings,
 )
 from brokers.features.backups.operations.restore import Restore, target_warnings
-from brokers.features.backups.operations.restore_definitions import RestoredDefinitions, RestoreParameters
+from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.backups.renaming import Renaming
 from brokers.features.backups.required_definitions import queue_from_definition
 from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step
-from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer, recount_bounded
+from brokers.framework.operations.conservation import (
+    CountComparison,
+    MessageTransfer,
+    Transfer,
+    recount_length_limited_queues,
+)
 from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
 from brokers.utils import plurals
 from brokers.utils.formatting import format_utc, size
@@ -119,7 +124,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             *recovery_warnings(row, source.archive, point, is_whole_cluster=False),
             *target_warnings([source.saved], NO_RENAMING, existing),
         )
-        risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.track.key)])
+        risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.archived_log.key)])
         return Plan(lines, warnings, {"at": point.moment}, params, risks=risks)
 
     def transfers(
@@ -131,10 +136,12 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             queue_from_definition(item.row) for item in definitions.wanted if item.section == "queues"
         ]
         existing = [queue for queue in cluster.snapshot().queues if queue.key == archived.key]
-        policies = policies_in(definitions.creatable)
+        policies = extract_policies(definitions.creatable)
         behaviors = cluster.topology().behaviors(existing or [archived], policies)
-        [queue] = recount_bounded(cluster, existing, behaviors) or [archived]
-        before = behavior_of(archived, PolicyMatcher().definition(archived, policies_in(definitions.wanted)))
+        [queue] = recount_length_limited_queues(cluster, existing, behaviors) or [archived]
+        before = behavior_of(
+            archived, PolicyMatcher().definition(archived, extract_policies(definitions.wanted))
+        )
         yield Transfer(queue, behaviors[queue.key], params.messages, params.bytes, before)
 
     def steps(
@@ -161,10 +168,10 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return Restore().partial_result(_restore_cursor(cursor))
 
-    def tallies(
+    def compare_counts(
         self, cluster: Cluster, params: RestoreQueueParameters, result: Mapping[str, Any]
-    ) -> Iterable[Tally]:
-        return Restore().tallies(cluster, params.for_restore(), result)
+    ) -> Iterable[CountComparison]:
+        return Restore().compare_counts(cluster, params.for_restore(), result)
 
     def other_problems(
         self, cluster: Cluster, params: RestoreQueueParameters, result: Mapping[str, Any]
@@ -206,39 +213,55 @@ class _ArchivedQueue:
 
     archive: ArchiveReader
     point: RecoveryPoint
-    track: Track
+    archived_log: ArchivedLog
 
     def __init__(self, params: RestoreQueueParameters) -> None:
         self._params = params
         self.archive, self.point = recovery_point(params.for_recovery())
-        track = next((track for track in self.point.queues if track.key == (params.vhost, params.name)), None)
-        if track is None:
+        archived_log = next(
+            (
+                archived_log
+                for archived_log in self.point.queues
+                if archived_log.key == (params.vhost, params.name)
+            ),
+            None,
+        )
+        if archived_log is None:
             raise PreconditionFailed(
                 _("The archive does not contain %(queue)s at %(timestamp)s. Choose another point in time.")
                 % {"queue": queue_name(params.vhost, params.name), "timestamp": format_utc(self.point.moment)}
             )
-        self.track = track
+        self.archived_log = archived_log
         self.saved = SavedQueue(
-            track.vhost, track.name, track.arguments, messages=0, bytes=0, gone=0, node="", parts=()
+            archived_log.vhost,
+            archived_log.name,
+            archived_log.arguments,
+            messages=0,
+            bytes=0,
+            gone=0,
+            node="",
+            parts=(),
         )
 
-    def definitions(self, cluster: Cluster) -> RestoredDefinitions:
+    def definitions(self, cluster: Cluster) -> DefinitionsToRestore:
         """Compare the archived definitions that the queue needs with the cluster's."""
         saved, params = self.archive.definitions(self.point), self._params.for_restore()
-        return RestoredDefinitions(
+        return DefinitionsToRestore(
             cluster.content(), saved, [self.saved], NO_RENAMING, params, is_selective=True, lists_others=False
         )
 
     def replay(self) -> RecoveredQueue | None:
         """Return the state of the queue, or None if computing it takes longer than ``COUNT_TIMEOUT_S``."""
         deadline = time.monotonic() + COUNT_TIMEOUT_S
-        frames = _run_until(self.archive.locate_frames(self.point, [self.track]), deadline)
+        frames = _run_with_deadline(self.archive.locate_frames(self.point, [self.archived_log]), deadline)
         if frames is None:
             return None
-        return _run_until(self.archive.recover_queue(self.track, frames[self.track.group]), deadline)
+        return _run_with_deadline(
+            self.archive.recover_queue(self.archived_log, frames[self.archived_log.group]), deadline
+        )
 
 
-def _run_until(work: Generator[int, None, T], deadline: float) -> T | None:
+def _run_with_deadline(work: Generator[int, None, T], deadline: float) -> T | None:
     """Return the result of ``work``, or None if it has not finished by the monotonic time ``deadline``."""
     while time.monotonic() < deadline:
         try:

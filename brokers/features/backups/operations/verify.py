@@ -27,7 +27,7 @@ from brokers.features.backups.message_loader import RestoreTarget, restore_messa
 from brokers.features.backups.operations.backup import (
     backs_up_history,
     owner_of_backup,
-    partial_fields,
+    partial_backup_fields,
     partial_warnings,
 )
 from brokers.features.backups.parts import MessageDigest
@@ -199,7 +199,7 @@ def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None
         "messages": manifest.messages,
         "bytes": manifest.bytes,
         "definitions": sum(len(rows) for rows in definitions.values()) if with_definitions else 0,
-        **partial_fields(manifest.read_failures),
+        **partial_backup_fields(manifest.read_failures),
     }
 
 

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.types import Capability, Queue
-from brokers.features.backups.archive.queue_index import Track
+from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.recovery import ArchiveReader
 from brokers.features.backups.archive.runner import archive_keys
 from brokers.features.backups.archive.store import ArchiveStore
@@ -168,17 +168,22 @@ class RecoveryPointForm(forms.Form):
     )
     queues = forms.TypedMultipleChoiceField(required=False, coerce=int)
 
-    def __init__(self, tracks: list[Track], *args: Any, **kwargs: Any) -> None:
+    def __init__(self, archived_logs: list[ArchivedLog], *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.tracks = tracks
-        self.fields["queues"].choices = [(track.group, track.name) for track in tracks]  # type: ignore[attr-defined]  # a choice field
+        self.archived_logs = archived_logs
+        choices = [(archived_log.group, archived_log.name) for archived_log in archived_logs]
+        self.fields["queues"].choices = choices  # type: ignore[attr-defined]  # a choice field
 
     def selection(self) -> list[list[str]] | None:
         """Return the selected queue keys as operation parameters, or None for all queues."""
         data = cleaned_data(self)
         if data["scope"] == "all":
             return None
-        return [list(track.key) for track in self.tracks if track.group in data["queues"]]
+        return [
+            list(archived_log.key)
+            for archived_log in self.archived_logs
+            if archived_log.group in data["queues"]
+        ]
 
 
 class RecoverView(OperationView):
@@ -223,7 +228,7 @@ class RecoverView(OperationView):
         selected_groups = recovery_form.cleaned_data.get("queues", ()) if recovery_form.is_bound else ()
         return {
             "form": recovery_form,
-            "queues": recovery_form.tracks,
+            "queues": recovery_form.archived_logs,
             "selected_queues": selected_groups,
             **_slider_context(earliest, latest, at),
         }
@@ -235,9 +240,11 @@ class RecoverView(OperationView):
             time_form = RecoveryPointForm([], form)
             time_form.is_valid()
             at = min(max(time_form.cleaned_data.get("at", latest), earliest), latest)
-            tracks = archived.point_at(_recovery_timestamp(archived, at, latest)).queues[:MAX_QUEUES_SHOWN]
+            archived_logs = archived.point_at(_recovery_timestamp(archived, at, latest)).queues[
+                :MAX_QUEUES_SHOWN
+            ]
             self.recovery_form = RecoveryPointForm(
-                tracks, form if "at" in form else None, initial={"scope": "all"}
+                archived_logs, form if "at" in form else None, initial={"scope": "all"}
             )
         return self.recovery_form
 
@@ -279,7 +286,7 @@ def _slider_context(earliest: datetime, latest: datetime, at: datetime) -> dict[
     }
 
 
-class ProtectionView(OperationView):
+class BackupSettingsView(OperationView):
     """Base view for operations that can weaken backup protection."""
 
     required_capability: ClassVar[Capability | None] = "back_up"
@@ -305,7 +312,7 @@ class ProtectionView(OperationView):
         return super()._confirmation_error(form, plan, reason) if self.confirmation_text(form) else ""
 
 
-class ScheduleView(ProtectionView):
+class ScheduleView(BackupSettingsView):
     """Configure scheduled backups. Times are in the user's time zone."""
 
     kind = SetBackupSchedule()
@@ -331,7 +338,7 @@ class ScheduleView(ProtectionView):
         return scheduling.schedule_warnings(self.cluster, self.parameters(form))
 
 
-class ArchiveView(ProtectionView):
+class ArchiveView(BackupSettingsView):
     required_capability = "archive"
     kind = SetArchive()
     title = gettext_lazy("Continuous archive")

@@ -50,7 +50,7 @@ MAX_EVENTS_SCANNED: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Hit:
+class SearchResult:
     """A search result: its text, its URL, and an optional note and icon."""
 
     text: str | Promise
@@ -76,7 +76,7 @@ class SearchView(ClusterView):
         )
         return render(request, template, {"cluster": self.cluster, "q": query_text, "groups": groups})
 
-    def _groups(self, terms: list[str]) -> Iterator[tuple[str, list[Hit]]]:
+    def _groups(self, terms: list[str]) -> Iterator[tuple[str, list[SearchResult]]]:
         state = get_state(self.cluster)
         yield _("Go to"), self._sections(terms)
         yield _("Queues"), self._queues(state, terms)
@@ -98,26 +98,26 @@ class SearchView(ClusterView):
             yield _("Operations"), self._operations(terms)
         yield _("Messages"), self._messages()
 
-    def _sections(self, terms: list[str]) -> list[Hit]:
+    def _sections(self, terms: list[str]) -> list[SearchResult]:
         """Return the matching sidebar sections, and then the matching tabs within sections."""
         sections = [entry for group in navigation.visible_section_groups(self.cluster) for entry in group]
         hits = {
-            url: Hit(section.title, url, icon=section.name)
+            url: SearchResult(section.title, url, icon=section.name)
             for section, url in sections
             if _matches(terms, [str(section.title)])
         }
         for section, _url in sections:
             for label, url, _is_active in navigation.tabs_of_section(section, self.cluster):
                 if _matches(terms, (str(label), str(section.title))):
-                    hits.setdefault(url, Hit(label, url, str(section.title), section.name))
+                    hits.setdefault(url, SearchResult(label, url, str(section.title), section.name))
         return list(hits.values())[:MAX_HITS_PER_GROUP]
 
-    def _actions(self, terms: list[str]) -> Iterator[Hit]:
+    def _actions(self, terms: list[str]) -> Iterator[SearchResult]:
         for action in actions.ACTIONS:
             if _matches(terms, action.texts) and (url := action.url(self.cluster)):
-                yield Hit(action.title, url, icon="operations")
+                yield SearchResult(action.title, url, icon="operations")
 
-    def _queue_actions(self, state: State, terms: list[str]) -> Iterator[Hit]:
+    def _queue_actions(self, state: State, terms: list[str]) -> Iterator[SearchResult]:
         for action, name_terms in _named_actions(actions.QUEUE_ACTIONS, terms):
             queues = state.queues.copy().values()
             keys = sorted(
@@ -125,22 +125,22 @@ class SearchView(ClusterView):
             )
             for key in keys[:MAX_HITS_PER_GROUP]:
                 if url := action.url(self.cluster, *key):
-                    yield Hit(action.title, url, queue_name(*key), "queues")
+                    yield SearchResult(action.title, url, queue_name(*key), "queues")
 
-    def _exchange_actions(self, state: State, terms: list[str]) -> Iterator[Hit]:
+    def _exchange_actions(self, state: State, terms: list[str]) -> Iterator[SearchResult]:
         for action, name_terms in _named_actions(actions.EXCHANGE_ACTIONS, terms):
             for exchange in self._matching_exchanges(state, name_terms):
                 key = exchange.vhost, exchange.name
                 if exchange.name and (url := action.url(self.cluster, *key)):
-                    yield Hit(action.title, url, queue_name(*key), "topology")
+                    yield SearchResult(action.title, url, queue_name(*key), "topology")
 
-    def _node_actions(self, state: State, terms: list[str]) -> Iterator[Hit]:
+    def _node_actions(self, state: State, terms: list[str]) -> Iterator[SearchResult]:
         for action, name_terms in _named_actions(actions.NODE_ACTIONS, terms):
             for name in sorted(node.name for node in state.nodes.copy().values()):
                 if _matches(name_terms, [name]) and (url := action.url(self.cluster, name)):
-                    yield Hit(action.title, url, name, "nodes")
+                    yield SearchResult(action.title, url, name, "nodes")
 
-    def _messages(self) -> list[Hit]:
+    def _messages(self) -> list[SearchResult]:
         if (
             "replay" in self.cluster.adapter().unsupported_capabilities
             or not self.cluster.read_scope.patterns
@@ -149,9 +149,9 @@ class SearchView(ClusterView):
         query_text = self.request.GET["q"].strip()[:MAX_QUERY_LENGTH]
         url = reverse("message-search", args=(self.cluster.slug,))
         label = _("Messages containing “%s”") % query_text
-        return [Hit(label, f"{url}?{urlencode({'search': query_text})}", icon="queues")]
+        return [SearchResult(label, f"{url}?{urlencode({'search': query_text})}", icon="queues")]
 
-    def _queues(self, state: State, terms: list[str]) -> list[Hit]:
+    def _queues(self, state: State, terms: list[str]) -> list[SearchResult]:
         queues = [queue for queue in state.queues.copy().values() if _matches(terms, queue.key)]
         # Exact matches come first, then prefix matches, then the queues with the most messages.
         first = terms[0]
@@ -164,7 +164,7 @@ class SearchView(ClusterView):
             )
         )
         return [
-            Hit(
+            SearchResult(
                 queue_name(*queue.key),
                 reverse("queue", args=(self.cluster.slug, *queue.key)),
                 "" if queue.messages is None else plurals.messages(queue.messages),
@@ -173,7 +173,7 @@ class SearchView(ClusterView):
             for queue in queues[:MAX_HITS_PER_GROUP]
         ]
 
-    def _deleted_queues(self, state: State, terms: list[str]) -> list[Hit]:
+    def _deleted_queues(self, state: State, terms: list[str]) -> list[SearchResult]:
         """Return the last event of each deleted queue. Its former page shows who deleted it."""
         existing_names = {queue_name(*key) for key in state.queues.copy()}
         events = self.cluster.events.all()
@@ -187,13 +187,13 @@ class SearchView(ClusterView):
         for event in list(last_events.values())[:MAX_HITS_PER_GROUP]:
             vhost, _colon, name = event.subject.rpartition(": ")  # see queue_name
             url = reverse("queue", args=(self.cluster.slug, vhost or "/", name))
-            hits.append(Hit(event.text, url, icon="queues"))
+            hits.append(SearchResult(event.text, url, icon="queues"))
         return hits
 
-    def _nodes(self, state: State, terms: list[str]) -> list[Hit]:
+    def _nodes(self, state: State, terms: list[str]) -> list[SearchResult]:
         url = reverse("nodes", args=(self.cluster.slug,))
         return [
-            Hit(node.name, f"{url}#node-{node.id}", node.amqp, "nodes")
+            SearchResult(node.name, f"{url}#node-{node.id}", node.amqp, "nodes")
             for node in state.nodes.copy().values()
             if _matches(terms, (node.name, node.amqp))
         ][:MAX_HITS_PER_GROUP]
@@ -209,23 +209,23 @@ class SearchView(ClusterView):
             logger.debug("Cannot search exchanges: %r", error)
             return []
 
-    def _exchange(self, exchange: Exchange) -> Hit:
+    def _exchange(self, exchange: Exchange) -> SearchResult:
         if exchange.name:
             url = reverse("exchange", args=(self.cluster.slug, exchange.vhost, exchange.name))
         else:
             url = reverse("default-exchange", args=(self.cluster.slug, exchange.vhost))
-        return Hit(
+        return SearchResult(
             queue_name(exchange.vhost, exchange.name or _("(default)")), url, exchange.type, "topology"
         )
 
-    def _operations(self, terms: list[str]) -> list[Hit]:
+    def _operations(self, terms: list[str]) -> list[SearchResult]:
         operations = visible_operations(self.cluster)
         for term in terms:
             number = {"pk": int(term)} if term.isdecimal() and len(term) < 10 else {}
             matching = operations.filter(target__icontains=term) | operations.filter(kind__icontains=term)
             operations = (matching | operations.filter(**number)) if number else matching
         return [
-            Hit(
+            SearchResult(
                 operation.title,
                 reverse("operation", args=(self.cluster.slug, operation.pk)),
                 operation.get_state_display(),

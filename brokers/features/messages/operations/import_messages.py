@@ -28,12 +28,12 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.conservation import (
+    CountComparison,
     MessageTransfer,
-    Tally,
     Transfer,
     baseline_of,
-    count_retained,
-    recount_bounded,
+    compare_destination_depth,
+    recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Name, QueueParameters, TransferParameters
 from brokers.framework.operations.risks import Risk, risk_refusal, risks_of_alterations
@@ -90,7 +90,7 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
         upload, target = _open(params)
         saved, queue = target.saved, cluster.queue(params.vhost, params.name)
         behaviors = cluster.topology().behaviors([queue])
-        [queue] = recount_bounded(cluster, [queue], behaviors)
+        [queue] = recount_length_limited_queues(cluster, [queue], behaviors)
         # A file behaves like a FIFO queue without limits.
         behavior, source = behaviors[queue.key], behavior_of(Queue(*queue.key, type="classic"), {})
         priorities = None
@@ -141,13 +141,13 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
             "may_have_duplicates": cursor.get("may_have_duplicates", False),
         }
 
-    def tallies(
+    def compare_counts(
         self, cluster: Cluster, params: ImportParameters, result: Mapping[str, Any]
-    ) -> Iterator[Tally]:
+    ) -> Iterator[CountComparison]:
         queue = cluster.recount(cluster.queue(params.vhost, params.name))
         behavior = cluster.topology().behaviors([queue])[queue.key]
         transfer = Transfer(queue, behavior, result["written"], result["bytes"])
-        retained = count_retained(transfer, result["baseline"])
+        retained = compare_destination_depth(transfer, result["baseline"])
         yield replace(retained, expected=retained.expected + result["messages"] - result["written"])
 
     def other_problems(

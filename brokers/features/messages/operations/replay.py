@@ -35,14 +35,14 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
 from brokers.framework.operations.destinations import (
     DestinationParameters,
     Destinations,
-    Load,
+    MessageVolume,
     Sample,
     destination_params,
-    loads_through,
+    predict_routed_volumes,
 )
 from brokers.framework.operations.parameters import (
     Internal,
@@ -345,15 +345,17 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
     ) -> Iterable[Transfer]:
         return _destinations(cluster, params).transfers()
 
-    def tallies(
+    def compare_counts(
         self, cluster: Cluster, params: ReplayParameters, result: Mapping[str, Any]
-    ) -> Iterable[Tally]:
+    ) -> Iterable[CountComparison]:
         handled = sum(result[name] for name in COUNTER_NAMES)
         expected = max(params.count, handled)
         if handled < expected and _skips_only_tracking_entries(cluster, params, result):
             expected = handled
-        yield Tally(self.target(params), expected, result["published"])
-        yield from _destinations(cluster, params).tallies(result, max(0, params.count - result["published"]))
+        yield CountComparison(self.target(params), expected, result["published"])
+        yield from _destinations(cluster, params).compare_counts(
+            result, max(0, params.count - result["published"])
+        )
 
     def steps(self, cluster: Cluster, job: Job[ReplayParameters]) -> Generator[Step, None, dict[str, Any]]:
         monitor, destinations = _ReplayMonitor(cluster, job), _destinations(cluster, job.params)
@@ -540,11 +542,13 @@ def _destinations(cluster: Cluster, params: ReplayParameters) -> Destinations:
     return Destinations(cluster, replay_target(params).vhost, params)
 
 
-def _loads(cluster: Cluster, target: ReplayTarget, sample: Sample, total_bytes: int) -> dict[str, Load]:
+def _loads(
+    cluster: Cluster, target: ReplayTarget, sample: Sample, total_bytes: int
+) -> dict[str, MessageVolume]:
     if target.queue is not None:
-        return {target.queue: Load(messages=sample.total, bytes=total_bytes, is_exact=True)}
+        return {target.queue: MessageVolume(messages=sample.total, bytes=total_bytes, is_exact=True)}
     by_key = sample if target.key is None else sample.with_key(target.key)
-    return loads_through(cluster, target.vhost, target.exchange or "", by_key)
+    return predict_routed_volumes(cluster, target.vhost, target.exchange or "", by_key)
 
 
 def _skips_only_tracking_entries(

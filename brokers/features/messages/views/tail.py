@@ -10,7 +10,7 @@ from django.http import QueryDict
 from brokers.adapters.interfaces.tails import TailKind, TailSource
 from brokers.features.messages.tail_session import TailSession, TailStatus
 from brokers.framework.live.locale import Locale
-from brokers.framework.live.page import Appended, Context, Page
+from brokers.framework.live.page import AppendOnlyList, Context, Page
 from brokers.framework.live.state import State
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.search_gaps import describe_search_gaps
@@ -77,8 +77,8 @@ class TailPage(Page):
             "search_gaps": describe_search_gaps(status.search_gaps),
         }
 
-    def appended(self, context: Context) -> Appended | None:
-        return Appended("messages/tail/_incoming.html", self._session.rows) if self._session else None
+    def appended(self, context: Context) -> AppendOnlyList | None:
+        return AppendOnlyList("messages/tail/_incoming.html", self._session.rows) if self._session else None
 
 
 class QueueTailPage(TailPage):

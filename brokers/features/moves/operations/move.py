@@ -13,9 +13,9 @@ from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
 from brokers.adapters.definition_items import (
     Item,
     compare,
+    extract_policies,
     format_items,
     items_of,
-    policies_in,
     short_name,
 )
 from brokers.adapters.errors import NotFound, RequestRejected
@@ -27,9 +27,9 @@ from brokers.adapters.listing import all_rows
 from brokers.adapters.types import Queue
 from brokers.features.moves.execution import (
     MoveRun,
-    count_arrivals,
+    count_moved_messages,
+    describe_incomplete_moves,
     describe_transfers,
-    find_leftovers,
     find_queues,
     lossy_publishers,
 )
@@ -68,7 +68,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.conservation import MessageTransfer, Tally, Transfer
+from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
 from brokers.framework.operations.risks import Risk
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
@@ -89,11 +89,13 @@ class Move(MessageTransfer[AnyMove]):
     def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
         ShovelLink.from_params(cluster, job.params).close()
 
-    def tallies(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[Tally]:
-        return count_arrivals(ShovelLink.from_params(cluster, params), params, result)
+    def compare_counts(
+        self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]
+    ) -> Iterable[CountComparison]:
+        return count_moved_messages(ShovelLink.from_params(cluster, params), params, result)
 
     def other_problems(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[str]:
-        return find_leftovers(ShovelLink.from_params(cluster, params), result)
+        return describe_incomplete_moves(ShovelLink.from_params(cluster, params), result)
 
 
 def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.Cluster:
@@ -164,7 +166,7 @@ def _planned_sources(link: ShovelLink, params: MoveParameters, names: Sequence[s
     """Return the source queues with exact counts, and with exact sizes if the plan inspected all messages."""
     sources = []
     for queue in link.source.recount_all(find_queues(link.source, link.source_vhost, names)):
-        contents = params.contents_of(queue.name)
+        contents = params.inspection_of(queue.name)
         is_exact = contents.is_complete and contents.inspected >= (queue.messages or 0)
         sources.append(
             replace(queue, messages=contents.inspected, bytes=contents.bytes) if is_exact else queue
@@ -378,7 +380,7 @@ class MoveVHost(Move[MoveParameters]):
         }
         policies = [
             policy
-            for policy in policies_in(items_of(definitions, "policies", "parameters"))
+            for policy in extract_policies(items_of(definitions, "policies", "parameters"))
             if (policy.name, policy.operator) not in existing_policies
         ]
         existing = [queue for queue in _queues(link.target, link.target_vhost) if not queue.exclusive]

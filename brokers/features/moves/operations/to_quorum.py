@@ -32,15 +32,15 @@ from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
 from brokers.features.moves import planning
 from brokers.features.moves.inspection import (
-    Contents,
     InspectedParameters,
+    InspectionResult,
     alteration_risks,
     as_json,
     consume_and_requeue,
     describe_inspection,
     inspect_queues,
     unconvertible_notice,
-    uninspected,
+    uninspected_queue_names,
 )
 from brokers.features.moves.planning import (
     QueueClients,
@@ -64,11 +64,11 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.bulk import QueuesParameters, describe_queues, queue_keys
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names
 from brokers.framework.operations.conservation import (
+    CountComparison,
     MessageTransfer,
-    Tally,
     Transfer,
     baseline_of,
-    count_retained,
+    compare_destination_depth,
     exceeded_limit,
     preflight,
 )
@@ -100,7 +100,7 @@ MIN_LOCK_TIMEOUT_S: Final = 45.0
 MAX_LOCK_TIMEOUT_S: Final = 240.0
 LOCK_TIMEOUT_FACTOR: Final = 10
 """Clients are locked out for at most this multiple of the estimate, in addition to ``MIN_LOCK_TIMEOUT_S``."""
-FINDINGS_MAX_AGE: Final = timedelta(hours=1)
+INSPECTION_RESULTS_MAX_AGE: Final = timedelta(hours=1)
 CONNECTION_LIMIT_KEY: Final = "max-connections"
 UNLIMITED_LENGTH: Final = 10**9
 """A ``max-length`` that is never reached."""
@@ -224,13 +224,13 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         ]
         warnings += _behavior_warnings(cluster, moving, known.values(), policies)
         warnings += delivery_limit_warnings(moving, {queue.name: "quorum" for queue in moving})
-        if names := uninspected(contents):
+        if names := uninspected_queue_names(contents):
             text = _(
                 "Not all messages of %s could be inspected safely. They are inspected after the clients have been "
                 "disconnected, and nothing is converted if they could be reordered or altered."
             )
             warnings.append(text % format_names(names))
-            contents |= _earlier_findings(row, vhost, names)
+            contents |= _earlier_inspection_results(row, vhost, names)
         if notice := unconvertible_notice(contents):
             warnings.append(notice)
             if _has_local_shovels(cluster):
@@ -246,7 +246,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
     ) -> Iterable[Transfer]:
         keys = set(queue_keys(params))
         queues = cluster.recount_all([queue for queue in cluster.snapshot().queues if queue.key in keys])
-        return _transfers(cluster, queues, {queue.name: params.contents_of(queue.name) for queue in queues})
+        return _transfers(cluster, queues, {queue.name: params.inspection_of(queue.name) for queue in queues})
 
     def steps(
         self, cluster: Cluster, job: Job[ConvertToQuorumParameters]
@@ -286,11 +286,11 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         seconds = round(time.monotonic() - started_at, 1)
         return {"queues": len(keys), "seconds": seconds, "counts": cursor["counts"], "limit": cursor["limit"]}
 
-    def tallies(
+    def compare_counts(
         self, cluster: Cluster, params: ConvertToQuorumParameters, result: Mapping[str, Any]
-    ) -> Iterable[Tally]:
+    ) -> Iterable[CountComparison]:
         # These counts were read from the queues while clients were locked out. Later ones would include traffic.
-        return [Tally(**tally) for tally in result["counts"].values()]
+        return [CountComparison(**comparison) for comparison in result["counts"].values()]
 
     def other_problems(
         self, cluster: Cluster, params: ConvertToQuorumParameters, result: Mapping[str, Any]
@@ -546,22 +546,26 @@ def _shovel_refusal(cluster: Cluster, queue: Queue | None, endpoints: Sequence[E
     ) % {"queue": queue.name, "shovels": format_names(names)}
 
 
-def _earlier_findings(row: models.Cluster, vhost: str, names: Sequence[str]) -> dict[str, Contents]:
+def _earlier_inspection_results(
+    row: models.Cluster, vhost: str, names: Sequence[str]
+) -> dict[str, InspectionResult]:
     """Return the inspection results of recently failed conversions, so that the plan can show their risks."""
     recent = row.operations.filter(
         kind=ConvertToQuorum.name,
         state=models.Operation.State.FAILED,
-        finished__gt=timezone.now() - FINDINGS_MAX_AGE,
+        finished__gt=timezone.now() - INSPECTION_RESULTS_MAX_AGE,
     )
     return {
-        name: replace(Contents.of(operation.cursor, name), is_complete=False)
+        name: replace(InspectionResult.of(operation.cursor, name), is_complete=False)
         for operation in recent.order_by("pk")
         for name in names
         if operation.params["queues"][0][0] == vhost and name in operation.cursor.get("contents", {})
     }
 
 
-def _transfers(cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, Contents]) -> list[Transfer]:
+def _transfers(
+    cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, InspectionResult]
+) -> list[Transfer]:
     """Describe the conversion of the classic ``queues``. Raises ``PreconditionFailed`` if one cannot finish."""
     topology, queues = cluster.topology(), [queue for queue in queues if queue.type == "classic"]
     planned = [
@@ -585,14 +589,14 @@ def _transfers(cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str,
     return transfers
 
 
-def _refuse_unconvertible(cluster: Cluster, contents: Mapping[str, Contents]) -> None:
+def _refuse_unconvertible(cluster: Cluster, contents: Mapping[str, InspectionResult]) -> None:
     """Raise ``PreconditionFailed`` if a message needs a local shovel and the cluster has none."""
     if (notice := unconvertible_notice(contents)) and not _has_local_shovels(cluster):
         raise PreconditionFailed(notice)
 
 
 def _alteration_risks(
-    cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, Contents]
+    cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, InspectionResult]
 ) -> Iterator[Risk]:
     shovels = shovel_adapter(cluster)
     if not queues or shovels is None or shovels.supports_local():
@@ -620,18 +624,18 @@ def _convert(
         for _poll in _with_keepalive(client, phase):
             yield _("disconnecting clients")
     queues = [queue for conversion in conversions if (queue := conversion.find(conversion.name))]
-    for _poll in _until_idle(client, queues):
+    for _poll in _wait_until_idle(client, queues):
         yield _("disconnecting clients")
     # Consumers have returned their messages and publishers have stopped, so this preflight is exact.
     queues = [replace(queue, unacked=0).with_counts(*client.count(queue.name)) for queue in queues]
-    contents = {queue.name: Contents() for queue in queues}
+    contents = {queue.name: InspectionResult() for queue in queues}
     # The inspection ends at the first unconvertible message, so the queues that are known to have one come last.
-    for queue in sorted(queues, key=lambda queue: params.contents_of(queue.name).has_unconvertible):
+    for queue in sorted(queues, key=lambda queue: params.inspection_of(queue.name).has_unconvertible):
         if queue.type == "classic" and not inspector.closed:
             for _batch in consume_and_requeue(inspector, queue, contents[queue.name]):
                 yield _("inspecting %s") % queue.name
     if inspector.closed:
-        for _poll in _until_idle(client, queues):  # RabbitMQ requeues its messages asynchronously.
+        for _poll in _wait_until_idle(client, queues):  # RabbitMQ requeues its messages asynchronously.
             yield _("checking the new queues")
     inspector.close()
     cursor["contents"] = as_json(contents)
@@ -654,18 +658,18 @@ def _convert(
         queue = Queue(*key, arguments=cluster.queue(*key).arguments).with_counts(
             *client.count(conversion.name)
         )
-        entry, source = contents.get(conversion.name, Contents()), sources.get(key)
+        entry, source = contents.get(conversion.name, InspectionResult()), sources.get(key)
         size = entry.bytes if entry.inspected >= expected else None
         transfer = Transfer(queue, cluster.topology().behaviors([queue])[key], expected, size, source)
         # The age of the messages is unknown, so any TTL can expire some before they leave the classic queue.
         can_expire = entry.has_expiration or (source is not None and source.ttl is not None)
-        tally = count_retained(transfer, baseline, is_upper_bound=can_expire, is_locked=True)
-        cursor["counts"] = {**cursor["counts"], conversion.name: asdict(tally)}
+        comparison = compare_destination_depth(transfer, baseline, is_upper_bound=can_expire, is_locked=True)
+        cursor["counts"] = {**cursor["counts"], conversion.name: asdict(comparison)}
         cursor["done"] += 1
         yield conversion.name
 
 
-def _until_idle(client: AmqpClient, queues: Sequence[Queue]) -> Iterator[None]:
+def _wait_until_idle(client: AmqpClient, queues: Sequence[Queue]) -> Iterator[None]:
     """Wait until ``queues`` have no consumers and have stopped growing, whichever protocol or feature uses them."""
     deadline = time.monotonic() + DISCONNECT_TIMEOUT_S
     counts = {queue.name: client.count(queue.name) for queue in queues}

@@ -414,7 +414,7 @@ class KillNode(OperationType[NodeProcessParameters]):
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
         name = params.node
-        snapshot = _snapshot_or_lost(cluster)
+        snapshot = _snapshot_or_empty(cluster)
         process = _require_hung_process(cluster.node_control().process(name), snapshot, name)
         basis = {"node": name, "pid": process.pid}
         return Plan(
@@ -430,13 +430,13 @@ class KillNode(OperationType[NodeProcessParameters]):
         process = nodes.process(name)
         if process is None or process.pid != old_pid:
             raise RequestRejected(_("the process of %s has already exited") % name)
-        if _is_responsive(_snapshot_or_lost(cluster), name):
+        if _is_responsive(_snapshot_or_empty(cluster), name):
             raise RequestRejected(_("%s is responding again and was not killed") % name)
         nodes.kill(process)
         report(50, _("%s is starting") % name)
         deadline = time.monotonic() + RESTART_TIMEOUT_S
         while time.monotonic() < deadline:
-            node = find_node(_snapshot_or_lost(cluster), name)
+            node = find_node(_snapshot_or_empty(cluster), name)
             if node is not None and node.running and node.pid != old_pid:
                 return {"node": name, "pid": node.pid}
             time.sleep(POLL_INTERVAL_S)
@@ -456,7 +456,7 @@ class KillNode(OperationType[NodeProcessParameters]):
         return _("Restarted %s.") % result["node"]
 
 
-def _snapshot_or_lost(cluster: Cluster) -> ClusterUpdate:
+def _snapshot_or_empty(cluster: Cluster) -> ClusterUpdate:
     """Return a cluster snapshot, or an empty one with the error in ``lost`` if no node responds."""
     try:
         return cluster.snapshot()

@@ -19,7 +19,7 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.framework.operations.parameters import NodeParameters
 
 
-def select_leaving(snapshot: ClusterUpdate, keep: Collection[str], own_machine: str) -> list[Node]:
+def select_nodes_to_remove(snapshot: ClusterUpdate, keep: Collection[str], own_machine: str) -> list[Node]:
     """Return the nodes on machines other than ``keep``, in order of removal.
 
     Raises ``PreconditionFailed`` if removing them is unsafe.
@@ -63,7 +63,7 @@ def shrink(
     ``audit`` receives "started" and the names of all leaving nodes before any change, and "finished" for each node.
     Raises ``ClusterError``. Nodes that were not removed then stay drained.
     """
-    leaving = select_leaving(cluster.snapshot(), keep, own_machine)
+    leaving = select_nodes_to_remove(cluster.snapshot(), keep, own_machine)
     if leaving:
         refuse_if(removal_refusal(cluster.snapshot(), leaving[0].name))
         audit("started", [node.name for node in leaving])

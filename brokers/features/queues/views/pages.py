@@ -391,7 +391,7 @@ class PublishersPage(BaseQueuePage, PollingPage):
 
 
 @dataclass(frozen=True, slots=True)
-class _Setup:
+class _BindingsAndSettings:
     """A queue's bindings and effective policy. ``effective_settings`` is None if the queue does not exist."""
 
     bindings: Listing[Binding]
@@ -405,17 +405,19 @@ class SetupPage(BaseQueuePage, PollingPage):
     partials = ("queues/detail/_bindings.html", "queues/detail/_policy.html", "queues/detail/_settings.html")
     tab = "queue-setup"
 
-    def _fetch_setup(self) -> _Setup:
+    def _fetch_setup(self) -> _BindingsAndSettings:
         topology = self.cluster.adapter().topology()
         try:
             effective_settings = topology.effective_settings(self.key)
         except NotFound:
-            return _Setup(Listing(), None)
-        return _Setup(topology.bindings(self.key[0], destination=("queue", self.key[1])), effective_settings)
+            return _BindingsAndSettings(Listing(), None)
+        return _BindingsAndSettings(
+            topology.bindings(self.key[0], destination=("queue", self.key[1])), effective_settings
+        )
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("setup-of", self.key), self._fetch_setup)
-        setup: _Setup = result["query_result"] or _Setup(Listing(), None)
+        setup: _BindingsAndSettings = result["query_result"] or _BindingsAndSettings(Listing(), None)
         return {
             **super().context(state),
             **result,

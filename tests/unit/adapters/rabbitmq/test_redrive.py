@@ -10,7 +10,7 @@ import pytest
 from brokers.adapters.amqp.client import AmqpClient, InvalidMessage, PublishOutcome
 from brokers.adapters.errors import ClusterError, NotFound, OutcomeUnknown, TemporarilyUnavailable
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
-from brokers.adapters.rabbitmq.dead_letters.identity import HeldMessage, MessageIdentifier
+from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
 from brokers.adapters.rabbitmq.dead_letters.redrive import MAX_BATCH_BYTES, Republisher, SendOptions
 from brokers.adapters.republishing import ClientPublisher
 from tests.unit.adapters.rabbitmq.test_dead_letters import make_dead_letter
@@ -51,7 +51,7 @@ class FakeBroker:
         return dict.fromkeys(batch, "confirmed")
 
 
-def make_messages(*sizes: int) -> list[HeldMessage]:
+def make_messages(*sizes: int) -> list[UnackedMessage]:
     reader = MessageIdentifier()
     return [reader.read(make_dead_letter(tag, b"x" * size)) for tag, size in enumerate(sizes, 1)]
 
