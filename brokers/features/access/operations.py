@@ -30,7 +30,7 @@ from brokers.framework.operations.parameters import (
     Secret,
     VHostParameters,
 )
-from brokers.framework.operations.readback import FinalProblem, differences, format_value, still_exists
+from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
 from brokers.utils.statistics import total
 from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
@@ -169,6 +169,7 @@ class DeleteVHost(AccessOperation[VHostParameters]):
 
     name: ClassVar[str] = "delete-vhost"
     title = gettext_lazy("Delete virtual host")
+    success_message = gettext_noop("Deleted virtual host %(vhost)s.")
     parameter_model = VHostParameters
     target_template = "{vhost}"
 
@@ -215,10 +216,7 @@ class DeleteVHost(AccessOperation[VHostParameters]):
     def verify_result(
         self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.vhost, find_vhost(cluster, params.vhost))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted virtual host %s.") % str(result["vhost"])
+        return verify_deleted(params.vhost, find_vhost(cluster, params.vhost))
 
 
 ADMINISTRATOR = "administrator"
@@ -408,6 +406,7 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
 
     name: ClassVar[str] = "delete-broker-user"
     title = gettext_lazy("Delete broker user")
+    success_message = gettext_noop("Deleted user %(user)s.")
     parameter_model = UserParameters
     target_template = "{user}"
 
@@ -437,10 +436,7 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
     def verify_result(
         self, cluster: Cluster, params: UserParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.user, find_user(cluster, params.user))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted user %s.") % str(result["user"])
+        return verify_deleted(params.user, find_user(cluster, params.user))
 
 
 class DisableBrokerUser(AccessOperation[UserParameters]):
@@ -448,6 +444,7 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
 
     name: ClassVar[str] = "disable-broker-user"
     title = gettext_lazy("Disable broker user")
+    success_message = gettext_noop("Disabled user %(user)s.")
     verify_timeout_s = CLOSE_TIMEOUT_S
     parameter_model = UserParameters
     target_template = "{user}"
@@ -494,11 +491,8 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
         yield from differences(params.user, find_user(cluster, params.user), result["settings"])
         yield from still_open_problems(cluster, params.user, result["connections"])
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Disabled user %s.") % str(result["user"])
 
-
-class SignOutBrokerUser(AccessOperation[UserParameters]):
+class CloseUserConnections(AccessOperation[UserParameters]):
     """Closes all connections of a broker user."""
 
     name: ClassVar[str] = "close-user-connections"
@@ -716,7 +710,7 @@ class ClearPermission(AccessOperation[PermissionParameters]):
     def verify_result(
         self, cluster: Cluster, params: PermissionParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(self.target(params), _find_permission(cluster, params))
+        return verify_deleted(self.target(params), _find_permission(cluster, params))
 
 
 class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
@@ -785,7 +779,7 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
     def verify_result(
         self, cluster: Cluster, params: TopicPermissionParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(self.target(params), _find_topic_permission(cluster, params))
+        return verify_deleted(self.target(params), _find_topic_permission(cluster, params))
 
 
 def _find_topic_permission(cluster: Cluster, params: TopicPermissionParameters) -> TopicPermission | None:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.listing import Query
@@ -25,7 +25,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.bulk import (
     Action,
     BulkOperation,
-    Effect,
+    QueueActionResult,
     QueuesParameters,
     describe_queues,
     lookup_queues,
@@ -78,9 +78,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DeclareQueueParameters
     ) -> Plan[DeclareQueueParameters]:
-        try:
-            cluster.queue(params.vhost, params.name)
-        except NotFound:
+        if cluster.find_queue(params.vhost, params.name) is None:
             return Plan(tuple(_declare_lines(params)), (), {}, params)
         raise RequestRejected(
             _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)
@@ -181,9 +179,9 @@ class Purge(BulkOperation[QueuesParameters]):
         return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved)
 
     def prepare_action(self, cluster: Cluster, params: QueuesParameters) -> Action:
-        def purge(key: QueueKey) -> Effect:
+        def purge(key: QueueKey) -> QueueActionResult:
             count = cluster.topology().purge(key)
-            return Effect(count, evidence=count)
+            return QueueActionResult(count, evidence=count)
 
         return purge
 
@@ -244,11 +242,11 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         topology, histories = cluster.topology(), cluster.histories()
         with_history = histories.limits_by_queue() if histories is not None else {}
 
-        def delete(key: QueueKey) -> Effect:
+        def delete(key: QueueKey) -> QueueActionResult:
             count = topology.delete_queue(key, if_empty=params.if_empty, if_unused=params.if_unused)
             if histories is not None and key in with_history:
                 histories.disable(key)
-            return Effect(count, evidence=count)
+            return QueueActionResult(count, evidence=count)
 
         return delete
 
@@ -375,8 +373,8 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
         return Plan(tuple(lines), tuple(warnings), basis, resolved)
 
     def prepare_action(self, cluster: Cluster, params: TransferLeadershipParameters) -> Action:
-        def transfer(key: QueueKey) -> Effect:
-            return Effect(evidence=cluster.transfer_leadership(*key, params.target).source)
+        def transfer(key: QueueKey) -> QueueActionResult:
+            return QueueActionResult(evidence=cluster.transfer_leadership(*key, params.target).source)
 
         return transfer
 

@@ -38,7 +38,7 @@ from brokers.framework.operations.parameters import (
     QueueParameters,
     VHostParameters,
 )
-from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, still_exists
+from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, Access
@@ -156,6 +156,7 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
 
     name: ClassVar[str] = "declare-exchange"
     title = gettext_lazy("Declare exchange")
+    success_message = gettext_noop("Declared exchange %(name)s.")
     parameter_model = DeclareExchangeParameters
     target_template = "{name}"
 
@@ -184,15 +185,13 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
     ) -> Iterable[str]:
         return differences(params.name, _find_exchange(cluster, params), params.public_values())
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Declared exchange %s.") % (result["name"],)
-
 
 class DeleteExchange(TopologyOperation[ExchangeParameters]):
     """Deletes an exchange and its bindings."""
 
     name: ClassVar[str] = "delete-exchange"
     title = gettext_lazy("Delete exchange")
+    success_message = gettext_noop("Deleted exchange %(name)s.")
     parameter_model = ExchangeParameters
     target_template = "{name}"
     irreversible = True
@@ -229,10 +228,7 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
     def verify_result(
         self, cluster: Cluster, params: ExchangeParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.name, _find_exchange(cluster, params))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted exchange %s.") % (result["name"],)
+        return verify_deleted(params.name, _find_exchange(cluster, params))
 
 
 def _delayed_loss_warning(messages: int | None) -> str:
@@ -339,7 +335,7 @@ class Unbind(TopologyOperation[BindingParameters]):
     def verify_result(
         self, cluster: Cluster, params: BindingParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(self.target(params), _find_binding(cluster, params))
+        return verify_deleted(self.target(params), _find_binding(cluster, params))
 
 
 MAX_LISTED_NAMES: Final = 5
@@ -353,6 +349,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
 
     name: ClassVar[str] = "set-policy"
     title = gettext_lazy("Set policy")
+    success_message = gettext_noop("Saved policy %(name)s.")
     parameter_model = SetPolicyParameters
     target_template = "{name}"
 
@@ -392,9 +389,6 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
     ) -> Iterable[str]:
         stored = _find_policy(cluster.topology().policies(params.vhost), params)
         return differences(params.name, stored, params.public_values())
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Saved policy %s.") % (result["name"],)
 
 
 def _merge_policy(before: Policy | None, params: SetPolicyParameters) -> SetPolicyParameters:
@@ -493,6 +487,7 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
 
     name: ClassVar[str] = "delete-policy"
     title = gettext_lazy("Delete policy")
+    success_message = gettext_noop("Deleted policy %(name)s.")
     parameter_model = PolicyParameters
     target_template = "{name}"
     irreversible = True
@@ -523,10 +518,7 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
     def verify_result(
         self, cluster: Cluster, params: PolicyParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        return still_exists(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return _("Deleted policy %s.") % (result["name"],)
+        return verify_deleted(params.name, _find_policy(cluster.topology().policies(params.vhost), params))
 
 
 MAX_BATCH_MESSAGES: Final = 2000

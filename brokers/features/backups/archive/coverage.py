@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, Final, Literal, Self
+from typing import Final, Literal
 
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
@@ -40,10 +40,6 @@ class Gap:
     end: float | None
     reason: Reason
     queue: Key = ALL_QUEUES
-
-    @classmethod
-    def from_json(cls, row: Mapping[str, Any]) -> Self:
-        return cls(row["start"], row["end"], row["reason"], tuple(row["queue"]))
 
     @property
     def label(self) -> str:
@@ -111,14 +107,14 @@ def advance(
         recent = [gap for gap in closed if gap.overlaps(start, moment)]
         if moment - start <= MAX_STALENESS_S and all(gap.reason == "lag" for gap in recent):
             closed = [gap for gap in closed if gap not in recent]
-    return (*_limit(closed), *current)
+    return (*_merge_excess_gaps(closed), *current)
 
 
 def _most_severe(reasons: Iterable[Reason]) -> Reason:
     return max(reasons, key=list(REASON_LABELS).index)
 
 
-def _limit(closed: list[Gap]) -> list[Gap]:
+def _merge_excess_gaps(closed: list[Gap]) -> list[Gap]:
     """Merge the closest gaps until their number is within the limit. Merging only makes gaps larger."""
     closed.sort(key=lambda gap: gap.start)
     while len(closed) > MAX_CLOSED_GAPS:

@@ -140,6 +140,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
 
     name: ClassVar[str] = "undrain"
     title = gettext_lazy("Return to service")
+    success_message = gettext_noop("Returned %(node)s to service. It can lead queues again.")
     access = WRITES_CLUSTER
     required_capability = "drain"
     parameter_model = NodeParameters
@@ -170,9 +171,6 @@ class ReturnNodeToService(OperationType[NodeParameters]):
     ) -> Iterable[str]:
         if cluster.node_control().drain_status(params.node).draining:
             yield _("%s is still in maintenance mode.") % params.node
-
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return str(_("Returned %s to service. It can lead queues again.") % result["node"])
 
 
 def _drain_refusal(snapshot: ClusterUpdate, node: Node) -> str:
@@ -301,6 +299,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
 
     name: ClassVar[str] = "restart"
     title = gettext_lazy("Restart")
+    success_message = gettext_noop("Restarted %(node)s.")
     access = WRITES_CLUSTER
     required_capability = "restart_node"
     parameter_model = NodeProcessParameters
@@ -362,9 +361,6 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
         elif node.pid == params.pid:
             yield _("Process %(pid)s of %(node)s is still running.") % dict(params)
 
-    def summary(self, result: Mapping[str, Any]) -> str:
-        return str(_("Restarted %s.") % result["node"])
-
 
 def _restart_lines(snapshot: ClusterUpdate, node: Node) -> Iterator[str]:
     led = len(queues_led_by(snapshot, node.name))
@@ -418,7 +414,7 @@ class KillNode(OperationType[NodeProcessParameters]):
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
         name = params.node
-        snapshot = _snapshot_or_lost(cluster)
+        snapshot = _snapshot_or_empty(cluster)
         process = _require_hung_process(cluster.node_control().process(name), snapshot, name)
         basis = {"node": name, "pid": process.pid}
         return Plan(
@@ -434,13 +430,13 @@ class KillNode(OperationType[NodeProcessParameters]):
         process = nodes.process(name)
         if process is None or process.pid != old_pid:
             raise RequestRejected(_("the process of %s has already exited") % name)
-        if _is_responsive(_snapshot_or_lost(cluster), name):
+        if _is_responsive(_snapshot_or_empty(cluster), name):
             raise RequestRejected(_("%s is responding again and was not killed") % name)
         nodes.kill(process)
         report(50, _("%s is starting") % name)
         deadline = time.monotonic() + RESTART_TIMEOUT_S
         while time.monotonic() < deadline:
-            node = find_node(_snapshot_or_lost(cluster), name)
+            node = find_node(_snapshot_or_empty(cluster), name)
             if node is not None and node.running and node.pid != old_pid:
                 return {"node": name, "pid": node.pid}
             time.sleep(POLL_INTERVAL_S)
@@ -460,7 +456,7 @@ class KillNode(OperationType[NodeProcessParameters]):
         return _("Restarted %s.") % result["node"]
 
 
-def _snapshot_or_lost(cluster: Cluster) -> ClusterUpdate:
+def _snapshot_or_empty(cluster: Cluster) -> ClusterUpdate:
     """Return a cluster snapshot, or an empty one with the error in ``lost`` if no node responds."""
     try:
         return cluster.snapshot()
