@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from fnmatch import fnmatchcase
 from typing import Any
 
 from django.conf import settings
@@ -22,6 +21,7 @@ from django.utils.translation import gettext_lazy as _
 from brokers import adapters
 from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
 from brokers.adapters.types import Queue
+from brokers.patterns.wildcards import matches_wildcard
 from brokers.signals import operation_state_changed
 from brokers.utils.authorization import (
     READ,
@@ -607,8 +607,8 @@ class MessageSchema(models.Model):
     def matches(self, content_type: str, queue: str) -> bool:
         """Return whether this schema applies to a message with this content type in this queue."""
         media_type = content_type.partition(";")[0].strip().lower()
-        return (not self.content_type or self.content_type.lower() == media_type) and fnmatchcase(
-            queue, self.queues or "*"
+        return (not self.content_type or self.content_type.lower() == media_type) and matches_wildcard(
+            self.queues or "*", queue
         )
 
     @property

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext, gettext_lazy
 
-from brokers.utils.name_pattern import EVERYTHING, matcher
+from brokers.patterns.wildcards import EVERYTHING, matcher
 from brokers.utils.permission_scope import WHOLE_CLUSTER, Scope
 
 VIEW: Final = "brokers.view_cluster"

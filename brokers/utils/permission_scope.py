@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.utils.name_pattern import EVERYTHING, matcher
+from brokers.patterns.wildcards import EVERYTHING, matcher
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,15 +7,19 @@ from operator import or_
 
 from django.db.models import Q
 
+from brokers.patterns.wildcards import parse_search
+
 
 def search_filter(search: str, *fields: str) -> Q:
     """Return a filter that requires every word of ``search`` to match one of ``fields``.
 
     A plain word matches as a substring. A word with ``*`` wildcards must match the whole field.
     """
+    if (words := parse_search(search)) is None:
+        return Q(pk__in=())
     condition = Q()
-    for word in search.split():
-        condition &= reduce(or_, (_word_filter(field, word.split("*")) for field in fields))
+    for parts in words:
+        condition &= reduce(or_, (_word_filter(field, parts) for field in fields))
     return condition
 
 

@@ -14,7 +14,7 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from brokers.models import Cluster
-from brokers.utils.name_pattern import matcher
+from brokers.patterns.wildcards import matcher
 
 
 class Severity(models.TextChoices):

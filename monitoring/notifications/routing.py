@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from fnmatch import fnmatchcase
 from typing import Final
 
+from brokers.patterns.wildcards import matches_wildcard
 from monitoring.models import Route
 from monitoring.models.alerts import Severity
 
@@ -17,7 +17,7 @@ def matches(route: Route, severity: str, labels: Mapping[str, str]) -> bool:
     if _SEVERITY_RANK[severity] < _SEVERITY_RANK[route.min_severity]:
         return False
     return all(
-        name in labels and fnmatchcase(labels[name], pattern) for name, pattern in route.labels.items()
+        name in labels and matches_wildcard(pattern, labels[name]) for name, pattern in route.labels.items()
     )
 
 

@@ -23,7 +23,7 @@ from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state, restart_if_reconfigured
 from brokers.models import Cluster
-from brokers.utils.name_pattern import matcher
+from brokers.patterns.wildcards import matcher
 from monitoring.prometheus import console
 from monitoring.prometheus.clusters import AVAILABILITY_METRICS, CLUSTER_METRICS
 from monitoring.prometheus.queues import (

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
 from typing import Final
 
 from brokers.adapters.compat.policies import IN_MEMORY_KEYS, UNSUPPORTED_KEYS
@@ -17,17 +16,15 @@ from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.policy_matching import Definition, PolicyMatcher
 from brokers.adapters.types import Queue
-from brokers.embedded.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds
-from brokers.embedded.engine.core.routing.budget import WorkBudget
-from brokers.embedded.engine.core.routing.patterns import check_pattern, matches
+from brokers.patterns.regex import MATCH_NOTHING, compile_stored
 
 _RELEASE_DEPENDENT_KEYS: Final[Mapping[str, frozenset[str]]] = {
     "classic": IN_MEMORY_KEYS | {"queue-leader-locator", "target-group-size"}
 }
 """For each queue type, the policy keys that make only some RabbitMQ releases ignore the whole policy."""
-_AMBIGUOUS_SYNTAX: Final = re.compile(r"\[[:=.]\^?\w+[:=.]\]|\{,|\\[vNuU]")
-"""Syntax that Python accepts with another meaning than PCRE, such as the POSIX class ``[[:punct:]]``."""
+_LOCALE_DEPENDENT_SYNTAX: Final = re.compile(r"\\[bBsSwW]|\[:|\(\?[ms]{0,2}i")
+"""Syntax whose meaning for bytes outside ASCII depends on the character tables of the Erlang release."""
 
 
 class RabbitMQPolicyMatcher(PolicyMatcher):
@@ -81,29 +78,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
 
 
 def _matches(pattern: str, name: str) -> bool | None:
-    if not pattern:
-        return True
-    if not _is_pcre_compatible(pattern):
+    regex = compile_stored(pattern)
+    if regex is MATCH_NOTHING or (not name.isascii() and _LOCALE_DEPENDENT_SYNTAX.search(pattern)):
         return None
-    # PCRE may compare bytes instead of characters, which matters for names that are not ASCII.
-    readings = {(pattern, name), (pattern.encode().decode("latin-1"), name.encode().decode("latin-1"))}
-    try:
-        results = {matches(expression, text, WorkBudget()) for expression, text in readings}
-    except WorkLimitExceeded:
-        return None
-    return results.pop() if len(results) == 1 else None
-
-
-@lru_cache(maxsize=1024)
-def _is_pcre_compatible(pattern: str) -> bool:
-    """Return whether ``pattern`` has the same meaning in Python and in PCRE.
-
-    The result is cached, because a preview matches the pattern against every queue.
-    """
-    if _AMBIGUOUS_SYNTAX.search(pattern):
-        return False
-    try:
-        check_pattern(pattern)
-    except AmqpError:
-        return False
-    return True
+    return regex.search(name)

@@ -7,11 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
-from brokers.embedded.engine.core.amqp.errors import AmqpError, WorkLimitExceeded
-from brokers.embedded.engine.core.routing import patterns
-from brokers.embedded.engine.core.routing.budget import MAX_STEPS, WorkBudget
 from brokers.embedded.http_api.errors import ApiError, bad_request
 from brokers.embedded.http_api.messages import Request, Response
+from brokers.patterns.regex import PatternError, Regex
 
 Document = Mapping[str, Any]
 Item = TypeVar("Item", bound=Document)
@@ -19,8 +17,8 @@ Item = TypeVar("Item", bound=Document)
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
 MAX_PATTERN_CHARS: Final = 1024
-MAX_STEPS_PER_NAME: Final = 2000
-"""The average work that a name filter may need, in ``WorkBudget`` steps."""
+MAX_FILTER_STEPS: Final = 10_000_000
+"""The work that a regular expression may need for all names of a request: a few seconds at worst."""
 _INVALID_PAGINATION: Final = "Pagination parameters are invalid"
 
 
@@ -89,26 +87,26 @@ def _filter_by_name(request: Request, items: list[Document]) -> list[Document]:
         raise bad_request(
             f"The regular expression has {len(name)} characters; use at most {MAX_PATTERN_CHARS}"
         )
-    return filter_by_pattern(items, f"(?i){name}", _INVALID_PAGINATION)
+    return filter_by_pattern(items, f"(?i){name}", invalid_reason=_INVALID_PAGINATION)
 
 
-def filter_by_pattern(items: Sequence[Item], pattern: str, invalid_reason: str = "") -> list[Item]:
-    """Return the items whose name matches a client's regular expression, with bounded work.
+def filter_by_pattern(
+    items: Sequence[Item], pattern: str, key: str = "name", *, invalid_reason: str = ""
+) -> list[Item]:
+    """Return the items whose ``key`` matches a client's regular expression, with bounded work.
 
     Raises:
         ApiError: 400 if the expression is too slow, or invalid. ``invalid_reason`` replaces the explanation.
     """
     try:
-        patterns.check_pattern(pattern)
-    except AmqpError as error:
-        raise bad_request(invalid_reason or error.text) from None
-    budget = WorkBudget(MAX_STEPS + MAX_STEPS_PER_NAME * len(items))
-    try:
-        return [item for item in items if patterns.matches(pattern, item.get("name", ""), budget)]
-    except WorkLimitExceeded:
-        raise bad_request(
-            f"The regular expression {pattern!r} takes too long to match; simplify it"
-        ) from None
+        regex = Regex(pattern)
+    except PatternError as error:
+        raise bad_request(invalid_reason or f"invalid regular expression '{pattern:.100}': {error}") from None
+    names = {item.get(key, "") for item in items}
+    if sum(regex.max_steps(len(name.encode(errors="replace"))) for name in names) > MAX_FILTER_STEPS:
+        raise bad_request(f"The regular expression {pattern!r} takes too long to match; simplify it")
+    matching = set(filter(regex.search, names))
+    return [item for item in items if item.get(key, "") in matching]
 
 
 def _columns(request: Request) -> list[list[str]]:

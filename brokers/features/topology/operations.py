@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, Literal
 
@@ -40,6 +39,7 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages
+from brokers.patterns.regex import PatternError, Regex
 from brokers.utils import plurals
 from brokers.utils.authorization import CLUSTER, Access
 from brokers.utils.formatting import duration
@@ -364,8 +364,8 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         before = _find_policy(policies, params)
         params = _merge_policy(before, params)
         try:
-            re.compile(params.policy.pattern)
-        except re.error as error:
+            Regex(params.policy.pattern)
+        except PatternError as error:
             raise PreconditionFailed(_("The pattern is not a valid regular expression: %s") % error) from None
         policy = params.policy
         others = [p for p in policies if p is not before]

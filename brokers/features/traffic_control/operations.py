@@ -29,9 +29,9 @@ from brokers.framework.operations.bulk import (
 from brokers.framework.operations.cluster_checks import format_queue_names
 from brokers.framework.operations.parameters import Internal, Name, QueueKeys
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
+from brokers.patterns.wildcards import matcher
 from brokers.utils import plurals
 from brokers.utils.formatting import duration, rate_limit
-from brokers.utils.name_pattern import matcher
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_lazy, gettext_noop

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import dropwhile
 from typing import NamedTuple
 
-from brokers.utils.name_pattern import literal_names
+from brokers.patterns.wildcards import literal_names
 from monitoring.alerts.rules.backlog import Backlog, analyze_backlog
 from monitoring.alerts.rules.condition import (
     NEVER,

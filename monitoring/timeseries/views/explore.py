@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 from itertools import groupby
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
 from brokers.framework.ui.base import ClusterView
+from brokers.patterns.wildcards import matches_wildcard
 from brokers.utils.authorization import VIEW
 from monitoring.alerts.views.rule_descriptions import SUBJECT_KIND_PLURALS, UNIT_LABELS
 from monitoring.models import Series
@@ -138,14 +138,14 @@ class ExploreView(ClusterView):
         """Return the subjects that match ``text`` as a name or pattern, and an error message if any."""
         if not text or query.kind == "cluster":
             return (), ""
-        if not any(wildcard in text for wildcard in "*?["):
+        if not any(wildcard in text for wildcard in "*?"):
             containing = store.subjects(self.cluster.pk, query.kind, text)
             if text in containing:
                 return (text,), ""
             matching: Sequence[str] = containing
         else:
             candidates = store.subjects(self.cluster.pk, query.kind)
-            matching = [name for name in candidates if fnmatchcase(name, text)]
+            matching = [name for name in candidates if matches_wildcard(text, name)]
         if not matching:
             return (), _unknown_subject_error(text)
         return matching[:MAX_SERIES], ""

@@ -19,8 +19,8 @@ from brokers.framework.live.state import State
 from brokers.framework.ui.base import FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import RoleLimit
+from brokers.patterns.wildcards import EVERYTHING
 from brokers.utils.authorization import MANAGE, OPERATE, READ
-from brokers.utils.name_pattern import EVERYTHING
 from mqconsole.accounts import user_management
 from mqconsole.accounts.roles import ADMIN, BUILTIN_ROLES, HANDLE_ALERTS, permissions_named
 

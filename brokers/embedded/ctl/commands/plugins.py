@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from brokers.embedded.ctl.errors import ExitCode, failure, invalid_arguments
@@ -12,6 +11,7 @@ from brokers.embedded.ctl.registry import plugin_commands
 from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, EVENT_EXCHANGE_PLUGIN
+from brokers.patterns.regex import PatternError, Regex
 
 _PLUGINS_USAGE: Final = "<plugin> [<plugin> ...] [--offline] [--online]"
 
@@ -29,8 +29,8 @@ def list_plugins(cli: Invocation) -> Message:
     """List the plugins whose features are built in."""
     pattern = cli.arguments[0] if cli.arguments else ".*"
     try:
-        names = [name for name in BUILT_IN_PLUGINS if re.search(pattern, name)]
-    except re.error as error:
+        names = [*filter(Regex(pattern).search, BUILT_IN_PLUGINS)]
+    except PatternError as error:
         raise invalid_arguments(f"{pattern!r} is not a regular expression: {error}") from error
     cli.announce(f'Listing plugins with pattern "{pattern}" ...')
     width = max(map(len, names), default=0)

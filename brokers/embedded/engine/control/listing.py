@@ -8,6 +8,8 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 
 from msgspec import Meta
 
+from brokers.patterns.wildcards import search_matcher
+
 Row = TypeVar("Row")
 
 MAX_PAGE_SIZE: Final = 1000
@@ -86,28 +88,6 @@ def _get(row: object, name: str) -> object:
 def _values(row: Any) -> list[object]:
     # The state of a consumer is a property.
     return [getattr(row, field.name) for field in fields(row)] + [_get(row, "state")]
-
-
-def search_matcher(search: str) -> Callable[[Iterable[object]], bool]:
-    """Return a case-insensitive predicate that tests a collection of strings against ``search``.
-
-    Every word must be a substring of one of the strings. A word with the wildcard ``*`` must match a whole
-    string.
-    """
-    from brokers.embedded.engine.core.messages.search import (
-        Term,  # Imported on demand, so that tools start faster.
-    )
-
-    terms = [Term("", word) if "*" in word else word for word in search.casefold().split()]
-
-    def matches(texts: Iterable[object]) -> bool:
-        folded = [text.casefold() for text in texts if isinstance(text, str)]
-        return all(
-            any(term in text if isinstance(term, str) else term.matches_value(text) for text in folded)
-            for term in terms
-        )
-
-    return matches
 
 
 def _sorted(rows: list[Row], name: str, descending: bool) -> list[Row]:

@@ -80,9 +80,9 @@ class TopologyApi(ManagementApi):
             narrowed = replace(narrowed, sort="")
         if narrowed.sort in ("vhost", "name", "type", ""):
             page, total = select(exchanges, narrowed, lambda exchange: (exchange.name,))
-            page_rows = [self._exchange_row(exchange) for exchange in page]
+            page_rows = await self._exchange_rows(page)
         else:
-            page_rows, total = select(map(self._exchange_row, exchanges), narrowed, lambda row: (row.name,))
+            page_rows, total = select(await self._exchange_rows(exchanges), narrowed, lambda row: (row.name,))
         return Listing(
             page_rows, total, await self._add_statistics(page_rows, traffic) if has_statistics else ()
         )
@@ -108,8 +108,16 @@ class TopologyApi(ManagementApi):
             await pacer.pace()
         return traffic.silent
 
-    def _exchange_row(self, exchange: Exchange, vhost: VHost | None = None) -> rows.Exchange:
-        vhost = vhost or self._state.vhosts[exchange.vhost]
+    async def _exchange_rows(self, exchanges: Iterable[Exchange]) -> list[rows.Exchange]:
+        exchange_rows, pacer = [], Pacer()
+        for exchange in exchanges:
+            if exchange.vhost in self._state.vhosts:  # It can be deleted during a pause.
+                exchange_rows.append(self._exchange_row(exchange))
+            await pacer.pace()
+        return exchange_rows
+
+    def _exchange_row(self, exchange: Exchange) -> rows.Exchange:
+        vhost = self._state.vhosts[exchange.vhost]
         if exchange.name == DEFAULT_EXCHANGE:
             return rows.Exchange(**fields_to_json(exchange), predeclared=True)
         policy = select_policy(vhost.policies.values(), exchange.name, "exchanges")
@@ -132,11 +140,11 @@ class TopologyApi(ManagementApi):
         return Listing([*map(_binding, page)], total)
 
     async def do_list_exchanges(self, command: api.ListExchanges) -> list[rows.Exchange]:
-        exchange_rows, pacer = [], Pacer()
-        for vhost in self._selected_vhosts(command.vhost):
-            for exchange in _exchanges(vhost, command.name):
-                exchange_rows.append(self._exchange_row(exchange, vhost))
-                await pacer.pace()
+        exchange_rows = await self._exchange_rows(
+            exchange
+            for vhost in self._selected_vhosts(command.vhost)
+            for exchange in _exchanges(vhost, command.name)
+        )
         if command.statistics:
             await self._add_statistics(exchange_rows)
         return exchange_rows

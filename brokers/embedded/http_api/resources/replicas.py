@@ -5,7 +5,6 @@ RabbitMQ offers these endpoints for quorum queues. Here they apply to every repl
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
@@ -15,7 +14,7 @@ from pydantic import BaseModel
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError, timed_out
 from brokers.embedded.http_api.errors import bad_request
-from brokers.embedded.http_api.listing import Document
+from brokers.embedded.http_api.listing import Document, filter_by_pattern
 from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response
 from brokers.embedded.http_api.queue_documents import fetch_queue, replicated_queues
 from brokers.embedded.http_api.routing import Routes
@@ -31,8 +30,8 @@ class _Member(BaseModel):
 
 
 class _Growth(BaseModel):
-    vhost_pattern: re.Pattern[str]
-    queue_pattern: re.Pattern[str]
+    vhost_pattern: str
+    queue_pattern: str
     strategy: Literal["all", "even"]
 
 
@@ -57,11 +56,8 @@ def grow_replicas(request: Request, node: str) -> Response:
     """Add a replica on ``node`` to all matching queues, or to those with an even number of replicas."""
     body = request.parse(_Growth)
     node = _require_node(request, node)
-    queues = [
-        queue
-        for queue in replicated_queues(request.cluster.snapshot())
-        if body.vhost_pattern.search(queue["vhost"]) and body.queue_pattern.search(queue["name"])
-    ]
+    queues = filter_by_pattern(replicated_queues(request.cluster.snapshot()), body.vhost_pattern, "vhost")
+    queues = filter_by_pattern(queues, body.queue_pattern)
 
     def needs_replica(members: list[str]) -> bool:
         return node not in members and (body.strategy == "all" or len(members) % 2 == 0)

@@ -34,6 +34,7 @@ from brokers.framework.operations.base import OperationType
 from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_whole_number
 from brokers.framework.ui.operation_dialog import is_preview_request
 from brokers.framework.ui.settings_base import AccessControlView
+from brokers.patterns.regex import PatternError, Regex
 
 USER_TAGS: Final = ("administrator", "monitoring", "policymaker", "management", "impersonator")
 """RabbitMQ's built-in user tags."""
@@ -54,8 +55,8 @@ def parse_pattern(form: QueryDict, name: str) -> str:
     """Return the regular expression in a form field. Raises ``ValueError`` if it is invalid."""
     text = form.get(name, MATCH_ALL_PATTERN).strip()
     try:
-        re.compile(text)
-    except re.error as error:
+        Regex(text)
+    except PatternError as error:
         raise ValueError(
             _("%(pattern)s is not a valid regular expression: %(error)s")
             % {"pattern": text[:100], "error": error}

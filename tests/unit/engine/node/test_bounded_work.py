@@ -17,10 +17,12 @@ from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
+from brokers.embedded.engine.core.metadata.policies import MAX_POLICY_STEPS
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.queues import dead_letters, delays
 from brokers.embedded.engine.node_process import Node
+from brokers.patterns.regex import Regex
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish, split_frames
 from tests.unit.engine.node.test_queue_rows import node_with_queues
@@ -219,7 +221,7 @@ def test_a_connection_that_waits_to_be_closed_cannot_publish(
         client = await broker.connect()
         with monkeypatch.context() as patch:
             overrun(patch)
-            patch.setattr(broker.node.broker.slice, "defer", lambda action: None)
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, lane: None)
             assert broker.node.broker.disconnect(lambda connection: True, "test") == 1
         client.send(publish(1))
         assert (await client.expect(m.ConnectionClose)).reply_code == 320
@@ -240,6 +242,44 @@ def test_policies_and_deletions_of_an_overrun_turn_take_effect_later(
         await until(lambda: list(map(queues.policies_of, queues.replicas)) == [("p", None)] * 5)
         client.socket.connection_lost(None)
         await until(lambda: not queues.replicas and not queues._records)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_a_queue_that_is_created_in_an_overrun_turn_waits_for_its_policy(
+    run: Run, monkeypatch: pytest.MonkeyPatch, durable: bool
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, deferred = await broker.connect(), []
+        await broker.call("set_policy", name="p", pattern="^q", definition={"max-length": 1})
+        queues = broker.node.queues
+        with monkeypatch.context() as patch:
+            overrun(patch)
+            patch.setattr(broker.node.broker.slice, "run", lambda action, lane=None: deferred.append(action))
+            declaring = asyncio.create_task(client.call(m.QueueDeclare("q", durable=durable)))
+            await until(lambda: bool(queues.replicas))
+        [group] = queues.replicas
+        assert (queues.policies_of(group), queues.current_settings(group)) == ((None, None), None)
+        for action in deferred:
+            action()
+        await declaring
+        await until(
+            lambda: [leader.limits.settings.max_length for _, leader in queues.local_leaders()] == [1]
+        )
+
+    run(scenario)
+
+
+def test_the_policies_of_a_virtual_host_have_a_total_work_limit(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        policy = {"pattern": "((a|b)*a){10}", "definition": {"max-length": 1}}
+        for number in range(MAX_POLICY_STEPS // Regex(str(policy["pattern"])).max_steps()):
+            await broker.call("set_policy", name=f"p{number}", **policy)
+        with pytest.raises(ControlError, match="delete policies or simplify"):
+            await broker.call("set_policy", name="excess", **policy)
+        await broker.call("set_policy", name="p0", priority=1, **policy)
+        await broker.call("set_operator_policy", name="limit", **policy)
 
     run(scenario)
 

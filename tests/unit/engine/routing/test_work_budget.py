@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.patterns import matches
 from brokers.embedded.engine.core.routing.router import MAX_SENDER_ROUTES, dead_letter_targets, route
 from brokers.embedded.engine.core.routing.tracing import trace
+from brokers.patterns.regex import compile_stored
 from tests.unit.engine.metadata.support import Client, Cluster
 from tests.unit.engine.step_counter import count_instructions
 
@@ -124,7 +125,9 @@ def topic_permissions() -> Operation:
 
 
 def nested_lookahead() -> Operation:
-    return lambda budget: matches(EXPENSIVE_PATTERN, "a" * 250 + "!", budget)
+    return lambda budget: [
+        matches(compile_stored(EXPENSIVE_PATTERN), "a" * 250 + "!", budget) for _ in CC_KEYS
+    ]
 
 
 def traced_chain() -> Operation:
@@ -179,11 +182,6 @@ def test_ten_thousand_bindings_are_within_the_budget(
 def test_cc_keys_that_match_the_same_bindings_are_within_the_budget() -> None:
     vhost = vhost_with("topic", [("#", {})] * 10_000)
     assert len(route(vhost, "x", "", dict, CC_KEYS)) == 10_000
-
-
-def test_a_name_that_exceeds_its_own_budget_does_not_match() -> None:
-    assert matches(EXPENSIVE_PATTERN, "aaa!")
-    assert not matches(EXPENSIVE_PATTERN, "a" * 250 + "!")
 
 
 def test_dead_letter_targets_fall_back_to_all_candidates() -> None:

@@ -64,13 +64,13 @@ class TimeSlice:
         self._lanes.setdefault(lane, deque()).append(callback)
         self.deferred_count += 1
 
-    def run(self, action: Callable[[], None]) -> None:
+    def run(self, action: Callable[[], None], lane: Hashable = None) -> None:
         """Call ``action`` now, or in a later event loop iteration if this one is far over its time.
 
         Use this for work that can arrive in bulk.
         """
         if self.is_overrun:
-            self.defer(action)
+            self.defer(action, lane)
         else:
             action()
 

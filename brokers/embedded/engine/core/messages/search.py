@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap, decode_body
+from brokers.patterns.wildcards import matches_parts
 
 MAX_QUERY_CHARS: Final = 1000
 MAX_NAMED_TERMS: Final = 20
@@ -117,18 +118,7 @@ class Term:
             return any(map(self.matches_value, value))
         if isinstance(value, dict):
             return bool(self.value) and not self.value.strip("*")
-        text = as_text(value).encode("utf-8", "surrogatepass").lower()
-        first, *others = self._parts
-        if not others:
-            return text == first
-        *inner, last = others
-        rest = len(text) - len(last)
-        return (
-            len(first) <= rest
-            and text.startswith(first)
-            and text.endswith(last)
-            and _contains_in_order(inner, text[len(first) : rest])
-        )
+        return matches_parts(self._parts, as_text(value).encode("utf-8", "surrogatepass").lower())
 
     def matches_field(self, value: object) -> bool:
         """Return whether ``value`` contains a matching field at any depth."""

@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.metadata.topology import (
 )
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.patterns import matches
+from brokers.patterns.regex import compile_stored
 
 CONSOLE_USER = "amq.console"
 """The user that the console uses to connect to its own cluster. It has all permissions and cannot be deleted."""
@@ -100,7 +101,7 @@ class UserAuthorizer(Authorizer):
         self._topics = topics
 
     def _allows(self, access: Access, name: str) -> bool:
-        return self._permission is not None and matches(getattr(self._permission, access), name)
+        return self._permission is not None and _grants(getattr(self._permission, access), name)
 
     def _allows_topic(
         self, access: Access, exchange: str, key: str | None, budget: WorkBudget | None
@@ -115,7 +116,12 @@ class UserAuthorizer(Authorizer):
             if access == "read" and name in pattern and has_topic_wildcard(value):
                 return False
             pattern = pattern.replace(name, re.escape(value))
-        return matches(pattern, key, budget)
+        return _grants(pattern, key, budget)
+
+
+def _grants(pattern: str, name: str, budget: WorkBudget | None = None) -> bool:
+    # As in RabbitMQ, an empty expression matches only the empty name.
+    return pattern == ".*" or matches(compile_stored(pattern or "^$"), name, budget)
 
 
 class TokenAuthorizer(Authorizer):

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple, get_args
 
 from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.patterns.wildcards import matches_parts
 
 Access = Literal["configure", "write", "read"]
 
@@ -37,18 +38,7 @@ class Wildcard(NamedTuple):
         return len(self.parts) > 1 and not any(self.parts)
 
     def matches(self, text: str) -> bool:
-        if len(self.parts) == 1:
-            return text == self.parts[0]
-        first, *middle, last = self.parts
-        position, end = len(first), len(text) - len(last)
-        if position > end or not text.startswith(first) or not text.endswith(last):
-            return False
-        for part in middle:
-            position = text.find(part, position, end)
-            if position < 0:
-                return False
-            position += len(part)
-        return True
+        return matches_parts(self.parts, text)
 
 
 def has_topic_wildcard(value: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Literal
 
 from brokers.embedded.engine.core.amqp import errors
@@ -16,6 +17,7 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInf
 from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
 from brokers.embedded.engine.core.routing.patterns import check_pattern, matches
+from brokers.patterns.regex import Regex, compile_stored
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -29,9 +31,11 @@ USER_LIMITS = (MAX_CONNECTIONS, MAX_CHANNELS)
 """The limits that can be set for a user."""
 ALTERNATE_EXCHANGE = "alternate-exchange"
 TARGET_GROUP_SIZE = "target-group-size"
+MAX_POLICY_STEPS = 100_000
+"""The work that all policies of a virtual host may need for one name. Operator policies may need as much again."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Policy:
     """A policy or operator policy in a vhost."""
 
@@ -41,6 +45,10 @@ class Policy:
     priority: int = 0
     definition: Mapping[str, object] = field(default_factory=dict, hash=False)
 
+    @cached_property
+    def regex(self) -> Regex:
+        return compile_stored(self.pattern)
+
     @property
     def precedence(self) -> tuple[int, str]:
         """A sort key that puts the highest priority first. Ties go to the first by name."""
@@ -48,8 +56,7 @@ class Policy:
 
     def applies_to(self, name: str, *kinds: str, budget: WorkBudget | None = None) -> bool:
         """Return whether the policy matches a resource called ``name`` of any of the ``APPLY_TO`` ``kinds``."""
-        # As in RabbitMQ, an empty pattern matches all names here, although it matches none in a permission.
-        return self.apply_to in ("all", *kinds) and (not self.pattern or matches(self.pattern, name, budget))
+        return self.apply_to in ("all", *kinds) and matches(self.regex, name, budget)
 
 
 def select_policy(
@@ -58,6 +65,15 @@ def select_policy(
     """Return the matching policy that takes precedence, or None."""
     matching = [policy for policy in policies if policy.applies_to(name, *kinds, budget=budget)]
     return min(matching, key=lambda policy: policy.precedence, default=None)
+
+
+def check_total_work(policies: Iterable[Policy]) -> None:
+    """Raise ``AmqpError`` 406 if selecting one of a virtual host's ``policies`` could delay the node."""
+    if (steps := sum(policy.regex.max_steps() for policy in policies)) > MAX_POLICY_STEPS:
+        raise errors.precondition_failed(
+            f"the patterns of the virtual host's policies would need {steps} steps for one name, and the "
+            f"limit is {MAX_POLICY_STEPS}; delete policies or simplify their patterns"
+        )
 
 
 def apply_to_kinds(type_: str) -> tuple[str, str]:

@@ -111,7 +111,7 @@ class Applier:
         elif isinstance(event, events.PoliciesChanged):
             vhost = self._metadata.state.vhosts.get(event.vhost)
             if vhost is not None:
-                self._lifecycle.reconfigure(info.group for info in vhost.queues.values())
+                self._lifecycle.reconfigure(vhost.queues.values())
         elif isinstance(event, events.VHostCreated):
             self._ensure_system_exchanges(event.name)
 

@@ -8,6 +8,7 @@ from functools import partial
 from brokers.embedded.engine.core.metadata import events
 from brokers.embedded.engine.core.metadata.policies import effective_policy, merge_policies
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.node.cluster.membership import Memberships
@@ -42,12 +43,23 @@ class QueueLifecycle:
         self._memberships = memberships
         self._broker = messaging.broker
         self._sockets = messaging.sockets
+        self._reconfiguring: set[int] = set()
         cluster.scheduler.on_tick(Phase.QUEUES, self.close_crashed)
 
     def queue_created(self, info: QueueInfo) -> None:
         if info.type == DELAY_QUEUE:
             self._delays.add(info.group)
-        self._configure(info)
+        vhost = self._metadata.state.vhosts.get(info.vhost)
+        if (
+            vhost is not None
+            and (vhost.policies or vhost.operator_policies)
+            and self._broker.slice.is_overrun
+        ):
+            # One turn can create thousands of queues. This one waits as if the policies had just been set.
+            self._configure(info, None)
+            self.reconfigure([info])
+        else:
+            self._configure(info, vhost)
         self._queues.announce(info)
         if info.home == self._local.me.id:
             self._queues.add_transient(info)
@@ -62,24 +74,27 @@ class QueueLifecycle:
         self._sockets.cancel_consumers(self._queues.remove(info, reason))
         self._replication.remove_group(info.group)
 
-    def reconfigure(self, groups: Iterable[int]) -> None:
-        """Apply the current policies and cluster format to queues, in time slices.
+    def reconfigure(self, queues: Iterable[QueueInfo]) -> None:
+        """Apply the current policies to queues, in time slices.
 
         A queue's settings count as outdated until it has been reconfigured.
         """
-        for group in groups:
-            self._queues.invalidate_settings(group)
-            self._broker.slice.run(partial(self._reconfigure, group))
+        for info in queues:
+            self._queues.invalidate_settings(info.group)
+            if info.group not in self._reconfiguring:
+                self._reconfiguring.add(info.group)
+                # Slow patterns in one virtual host must not delay the queues of another.
+                self._broker.slice.run(partial(self._reconfigure, info.group), lane=(self, info.vhost))
 
     def _reconfigure(self, group: int) -> None:
+        self._reconfiguring.remove(group)
         info = self._metadata.state.by_group.get(group)
         if info is not None:
             with self._queues.fences.guard(group):
-                self._configure(info)
+                self._configure(info, self._metadata.state.vhosts.get(info.vhost))
 
-    def _configure(self, info: QueueInfo) -> None:
-        """Apply the settings that result from the queue's arguments and its policies."""
-        vhost = self._metadata.state.vhosts.get(info.vhost)
+    def _configure(self, info: QueueInfo, vhost: VHost | None) -> None:
+        """Apply the settings that result from the queue's arguments and the policies of ``vhost``."""
         policy, operator = effective_policy(vhost, info) if vhost is not None else (None, None)
         names = [applied.name if applied is not None else None for applied in (policy, operator)]
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))

@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.metadata.events import (
     VHostCreated,
     VHostDeleted,
 )
-from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.policies import Policy, check_total_work
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission, User
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -215,7 +215,7 @@ def _require_user(state: MetadataState, user: str) -> None:
 
 
 def set_policy(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    """Create or replace a policy. Rejected (530) if the virtual host does not exist."""
+    """Create or replace a policy. Rejected if the virtual host is missing (530) or has too many (406)."""
     vhost = state.vhost(get_str(command, "vhost"))
     policy = Policy(
         get_str(command, "name"),
@@ -227,6 +227,7 @@ def set_policy(state: MetadataState, command: Command) -> tuple[object, list[Eve
     policies = vhost.operator_policies if get_bool(command, "operator") else vhost.policies
     if policies.get(policy.name) == policy:
         return None, []
+    check_total_work({**policies, policy.name: policy}.values())
     policies[policy.name] = policy
     return None, [PoliciesChanged(vhost.name)]
 
