@@ -10,7 +10,6 @@ import pytest
 
 from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, DEFAULT_NODES
 from brokers.embedded.engine.core.amqp import constants as amqp
-from brokers.embedded.engine.core.amqp.unacked import DEFAULT_ACK_TIMEOUT_MS
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.embedded.engine.node.resource_limits import MEMORY_HIGH_WATERMARK
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
@@ -107,7 +106,7 @@ def test_schema_agrees_with_the_constants_of_the_engine() -> None:
     for field in ("heartbeat", "frame_max", "channel_max", "max_message_size"):
         assert getattr(defaults, f"MQ_{field.upper()}") == getattr(settings, field)
     assert defaults.MQ_AUTH_MECHANISMS == amqp.ALL_MECHANISMS
-    assert defaults.MQ_CONSUMER_TIMEOUT == DEFAULT_ACK_TIMEOUT_MS
+    assert defaults.MQ_CONSUMER_TIMEOUT == 1_800_000
     assert VARIABLES["MQ_FRAME_MAX"].kind.accepted.endswith(
         f"{amqp.FRAME_MIN_SIZE} to {amqp.MAX_FRAME_BYTES}"
     )

@@ -128,7 +128,6 @@ class Node:
         loop: asyncio.AbstractEventLoop,
         request_shutdown: Callable[[], None] = lambda: None,
     ) -> None:
-        self.turn_count = 0
         self._is_closing = False
         self._tasks: list[asyncio.Task[None]] = []
         self.local = LocalNode(config, me, loop.time())
@@ -239,7 +238,7 @@ class Node:
         time_slice = TimeSlice(time.monotonic)
         scheduler.add_work_source(lambda: time_slice.deferred_count)
         flow, input_memory = PublishFlowControl(self.lease.is_valid), InputMemory()
-        revocation = Revocation(self.metadata, time_slice, lambda connection: connections.get(connection, ""))
+        revocation = Revocation(self.metadata, time_slice, connections)
         self.sockets = ClientSockets(scheduler)
         self.queues: Queues = Queues(
             cluster,
@@ -278,8 +277,8 @@ class Node:
         )
         scheduler.on_tick(Phase.REQUESTS, self.broker.requests.tick)
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: self.broker.events.report_alarms(self.alarms.active))
-        self._committer = Committer(scheduler, self.broker)
-        return MessagingLayer(listener_config, self.sockets, self.broker, self.alarms, self.queues)
+        committer = Committer(scheduler, self.broker.topology)
+        return MessagingLayer(listener_config, self.sockets, self.broker, self.alarms, self.queues, committer)
 
     def _build_listener(self, messaging: MessagingLayer) -> None:
         """Build the components that accept clients, on the AMQP ports and through the cluster port."""
@@ -312,7 +311,7 @@ class Node:
         queues, service, snapshots = self.queues, self.service, self.snapshots
         self.replica_store = store = ReplicaStore(cluster, queues)
         self.memberships = memberships = Memberships(cluster, service, queues, store)
-        self.machines = machines = Machines(cluster, self._committer, self._credentials)
+        self.machines = machines = Machines(cluster, messaging.committer, self._credentials)
         self.draining = Draining(cluster, messaging)
         self.delays = Delays(self.metadata, queues, self.scheduler.loop)
         self.scheduler.on_tick(Phase.QUEUES, self.delays.tick)
@@ -342,12 +341,8 @@ class Node:
         self, cluster: ClusterLayer, messaging: MessagingLayer, request_shutdown: Callable[[], None]
     ) -> None:
         """Build the control server and register the methods of the control API."""
-        layers, view, machines, credentials = (
-            (cluster, messaging),
-            self.view,
-            self.machines,
-            self._credentials,
-        )
+        layers = cluster, messaging
+        view, machines, credentials = self.view, self.machines, self._credentials
         self.console_tokens: ConsoleTokens = ConsoleTokens(*layers)
         self.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)
         client_rows, traffic = ClientRows(*layers), TrafficApi(*layers)
@@ -462,7 +457,6 @@ class Node:
     def _turn(self) -> None:
         if self._is_closing:
             return
-        self.turn_count += 1
         try:
             self.broker.slice.run_deferred()
             self.queues.flush_links()

@@ -1,22 +1,23 @@
-"""The interface between queues and their clients, whichever protocol the clients speak.
+"""The interface between a node and its clients, whichever protocol the clients speak.
 
 A protocol's front end, such as ``core.amqp``, implements ``ClientConnection``, ``ClientChannel`` and
 ``ClientConsumer``. It publishes to a ``Target`` and settles deliveries with a ``Queue``. These are structural
 types, so both sides call each other's objects directly.
 
-Messages and errors have one representation for all protocols: AMQP's route, content header and ``AmqpError``. A
-front end converts them.
+Messages, requests and errors have one representation for all protocols: AMQP's route, content header, methods and
+``AmqpError``. A front end converts them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.errors import AmqpError
+    from brokers.embedded.engine.core.amqp.methods import Method, QueueBind
     from brokers.embedded.engine.core.amqp.routes import RouteCache
     from brokers.embedded.engine.core.amqp.table import Table
     from brokers.embedded.engine.core.metadata.oauth_scopes import Token
@@ -37,6 +38,15 @@ Delivery = tuple[int, bool, bytes, bytes, bytes]
 
 ``route`` holds the encoded exchange and routing key, as in ``basic.publish`` and ``basic.deliver``.
 ``header`` is the payload of the content header frame. ``body`` is the whole body, not yet split into frames.
+"""
+
+CompletionCallback = Callable[["AmqpError | None"], None]
+"""Receives None if a broker call has succeeded, and otherwise its error."""
+ReplyCallback = Callable[["Method | AmqpError | None"], None]
+"""Receives the result of a broker call: a reply method, an error that closes the channel or connection (see
+``AmqpError.scope``), or None for no reply.
+
+It is called exactly once, either before or after the call returns.
 """
 
 
@@ -82,10 +92,16 @@ class ConfirmSink(Publisher, Protocol):
 
 
 class ClientConnection(Protocol):
-    """An authenticated client of one virtual host: the unit of permissions, back-pressure and statistics."""
+    """A client of one virtual host: the unit of logins, permissions, back-pressure and statistics."""
 
     peer: str
+    loopback: bool
+    is_tunneled: bool
+    mechanism: str
     user: str
+    token: Token | None
+    password_hash: str
+    """The user's hash at the login. The broker sets it together with ``user`` and ``token``."""
     vhost: str
     client_properties: Table
     is_direct: bool
@@ -97,13 +113,32 @@ class ClientConnection(Protocol):
     """The last content header that passed validation. The broker resets it together with ``routes``."""
     queue_alarm: str
     """The last ``reason`` that was passed to ``restrict``."""
+    is_released: bool
+    """True once the broker has been notified that the connection is closed."""
 
+    @property
+    def is_running(self) -> bool: ...
+    @property
+    def is_close_pending(self) -> bool: ...
+    @property
+    def login_restriction(self) -> str: ...
+    @property
+    def channels(self) -> Mapping[int, ClientChannel]: ...
     @property
     def principal(self) -> Token | str:
         """The identity whose permissions apply."""
 
     def restrict(self, *, is_throttled: bool, reason: str) -> None:
         """Stop or resume reading the client's input. A nonempty ``reason`` is reported to the client."""
+
+    def may_impersonate(self) -> bool:
+        """Return whether the client may name another user as the sender of a message."""
+
+    def call_isolated(self, done: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Run a callback for this client. An exception closes the connection instead of reaching the broker."""
+
+    def close_soon(self, reason: str) -> None:
+        """Stop serving the client now, and close the connection when the event loop has time."""
 
     def close_if_pending(self) -> None:
         """Close the connection now if its closing was deferred."""
@@ -116,6 +151,10 @@ class ClientChannel(ConfirmSink, Protocol):
     """A sequence of publishes and a set of consumers. A protocol without channels has one per connection."""
 
     number: int
+    last_queue: str
+    """The queue that an empty queue name refers to."""
+    pending_bind: QueueBind | None
+    """A bind request that has not been answered yet."""
 
     @property
     def connection(self) -> ClientConnection: ...
@@ -129,6 +168,12 @@ class ClientChannel(ConfirmSink, Protocol):
 
     def outstanding(self) -> Mapping[Any, Sequence[int]]:
         """Return the queue positions of the unacked messages of each of the channel's consumers."""
+
+    def queues_in_use(self) -> Iterator[str]:
+        """Return the queues that the channel consumes from or holds messages of."""
+
+    def pending_publishes(self) -> Iterator[tuple[bytes, bytes]]:
+        """Return the route and header of each partly received or uncommitted message."""
 
     def fail(self, exc: AmqpError) -> None:
         """Close the channel with an error, and release its consumers."""
@@ -160,6 +205,9 @@ class ClientConsumer(Protocol):
 
     def deliver(self, batch: Sequence[Delivery]) -> None:
         """Send messages to the client, in order. Each of them must later be settled or released."""
+
+    def send(self, batch: Sequence[Delivery]) -> None:
+        """Like ``deliver``, but ignore prefetch limits."""
 
     def on_queue_closed(self) -> None:
         """End the subscription, because the queue was deleted or has crashed."""

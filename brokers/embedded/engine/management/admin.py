@@ -243,7 +243,7 @@ class AdminApi(ManagementApi, DefinitionsApi):
                 tags=vhost.tags,
                 limits=vhost.limits,
                 tracing=vhost.tracing,
-                default_queue_type=vhost.default_queue_type or self._broker.default_queue_type,
+                default_queue_type=vhost.default_queue_type or self._broker.topology.default_queue_type,
                 queues=len(vhost.queues),
                 is_protected=vhost.is_protected,
                 connections=connections[vhost.name],
@@ -263,7 +263,7 @@ class AdminApi(ManagementApi, DefinitionsApi):
         if user is not None:
             self._metadata.check_open(user, vhost)
         reply: m.Method | None = await self._committer.await_result(
-            lambda done: self._broker.administer(vhost, method, done, principal=user)
+            lambda done: self._broker.topology.administer(vhost, method, done, principal=user)
         )
         return reply
 

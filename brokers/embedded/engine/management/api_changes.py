@@ -5,12 +5,15 @@ A control call is such a change if it has the parameter ``actor``. Its command d
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+from msgspec import structs
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import Params, validate
+from brokers.embedded.engine.control.protocol import Params
 from brokers.embedded.engine.control.rows import ClientAction, Row, row_of
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_VHOST
 from brokers.embedded.engine.node.cluster.rpc import Calls
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 
@@ -34,21 +37,20 @@ class RecordedCalls:
         event = api.COMMANDS[method].event if method in api.COMMANDS else None
         if params.get("actor") is None or event is None:
             return await self._calls.call(method, params)
-        actor, generation = validate(params["actor"], api.Actor, "actor"), self._metadata.generation
+        command, generation = api.COMMANDS[method].from_params(params), self._metadata.generation
         result = await self._calls.call(method, params)
         # Provisioning tools repeat their requests. A request that changed nothing is not an event.
-        if not event.is_metadata or self._metadata.generation != generation:
-            self._activity.record_api_change(_describe(event, method, params, result, actor))
+        if command.actor and (not event.is_metadata or self._metadata.generation != generation):
+            self._activity.record_api_change(_describe(event, command, result, command.actor))
         return result
 
 
-def _describe(change: api.Event, method: str, params: Params, result: object, actor: api.Actor) -> Row:
+def _describe(change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> Row:
+    params = structs.asdict(command)
     outcome = result if isinstance(result, dict) else {}
     if change is api.OTHER_CALL:
-        if issubclass(api.COMMANDS[method], api.VhostCommand):
-            params = {"vhost": "/", **params}  # Clients omit parameters that have their default value.
-        names = (str(params[key])[:MAX_NAME_CHARS] for key in ("vhost", "name", "node") if key in params)
-        target = f"{method}({', '.join(names)})"
+        names = (str(params[key])[:MAX_NAME_CHARS] for key in ("vhost", "name", "node") if params.get(key))
+        target = f"{command.method}({', '.join(names)})"
     elif change.resource == "definitions":
         target = ", ".join(f"{section}: {count}" for section, count in outcome["created"].items())
     else:
@@ -60,7 +62,7 @@ def _describe(change: api.Event, method: str, params: Params, result: object, ac
         ClientAction,
         at=0.0,
         act="created" if change.action == "changed" and outcome.get("created") else change.action,
-        vhost=str(params.get("vhost", "/"))[:MAX_NAME_CHARS],
+        vhost=(params.get("vhost") or DEFAULT_VHOST)[:MAX_NAME_CHARS],
         queue=target if change.resource == "queue" else "",
         user=actor.user[:MAX_NAME_CHARS],
         peer=actor.peer,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError, Params, no_quorum
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
-from brokers.embedded.engine.node.cluster.rpc import Api, Committer, Handler, queue_of
+from brokers.embedded.engine.node.cluster.rpc import Api, Handler, queue_of
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -43,7 +43,7 @@ class Component:
         self._broker = messaging.broker
         self._alarms = messaging.alarms
         self._queues = messaging.queues
-        self._committer = Committer(cluster.scheduler, messaging.broker)
+        self._committer = messaging.committer
 
 
 class LeaderQueue(NamedTuple):
@@ -63,7 +63,7 @@ class ManagementApi(Component, Api):
     async def _dispatch(self, command: api.Command[Any], params: Params, handler: Handler) -> object:
         if command.needs_current_metadata:
             waiting_since.set(self._scheduler.now())
-            await self._committer.await_result(self._broker.await_lease)
+            await self._committer.await_current_metadata()
         if command.runs_on == "queue leader" and isinstance(command, api.QueueCommand):
             return await self._run_at_leader(command, params, handler)
         return await super()._dispatch(command, params, handler)

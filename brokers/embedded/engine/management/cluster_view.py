@@ -206,7 +206,7 @@ class ClusterRows(Component):
         self._queues.fences.on_peer_report(node, report["node"].get("fenced", {}))
         self._clients[node] = report["clients"]
         self._peer_has_watchers[node] = report.get("watched", False)
-        self._broker.peer_client_counts[node] = report["clients"]
+        self._broker.registry.peer_counts[node] = report["clients"]
         reported = self._reported
         self._record_rows(
             row

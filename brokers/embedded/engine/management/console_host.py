@@ -65,7 +65,7 @@ class ConsoleTokens(Component):
         # A claim is acknowledged only when every node with a lease has applied it. Without one, this node may be
         # on the old console's side of a partition.
         while not api.COMMANDS[method].works_in_minority and not self._lease.is_valid():
-            await self._committer.await_result(self._broker.await_lease)
+            await self._committer.await_current_metadata()
         if (host := self._successor(token)) is not None:
             raise ControlError(
                 CONSOLE_REPLACED, coded_text(TextCode.CONSOLE_REPLACED, method=repr(method), host=host)

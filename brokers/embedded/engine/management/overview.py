@@ -68,7 +68,7 @@ class OverviewApi(ManagementApi):
             **self._view.status(),
             "exchanges": exchanges,
             "local": self._details(),
-            "default_queue_type": self._broker.default_queue_type,
+            "default_queue_type": self._broker.topology.default_queue_type,
         }
 
     async def do_node_details(self, command: api.ListNodeDetails) -> list[NodeDetails]:

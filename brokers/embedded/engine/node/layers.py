@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.directory import Directory
     from brokers.embedded.engine.node.cluster.peers import Peers
     from brokers.embedded.engine.node.cluster.replication import Replication
-    from brokers.embedded.engine.node.cluster.rpc import Calls
+    from brokers.embedded.engine.node.cluster.rpc import Calls, Committer
     from brokers.embedded.engine.node.listeners.amqp import ClientSockets, ListenerConfig
     from brokers.embedded.engine.node.listeners.broker import NodeBroker
     from brokers.embedded.engine.node.local_node import LocalNode
@@ -38,10 +38,11 @@ class ClusterLayer:
 
 @dataclass(frozen=True, slots=True)
 class MessagingLayer:
-    """The components that a message passes through, between a client's socket and a queue."""
+    """The components that serve the messages and the topology changes of clients and operators."""
 
     listener_config: ListenerConfig
     sockets: ClientSockets
     broker: NodeBroker
     alarms: Alarms
     queues: Queues
+    committer: Committer

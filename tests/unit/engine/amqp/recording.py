@@ -179,13 +179,19 @@ class RecordingBroker:
     def cancel(self, consumer: Consumer) -> None:
         self.calls.append(("cancel", consumer.tag))
 
-    def get(self, channel: Channel, method: m.BasicGet, done: Callable[..., None]) -> None:
+    def get(
+        self,
+        channel: Channel,
+        method: m.BasicGet,
+        create_holder: Callable[[], Consumer],
+        done: Callable[..., None],
+    ) -> None:
         self.calls.append(("get", channel.number, method))
         reply = self.replies.get(m.BasicGet)
         if isinstance(reply, AmqpError):
             self._reply_or_hold(lambda: done(reply))
             return
-        holder = Consumer(channel, "", no_ack=method.no_ack, is_get_holder=True)
+        holder = create_holder()
         holder.queue = self.queue(method.queue)
         delivery = self.ready.pop(0) if self.ready else None
         self._reply_or_hold(lambda: done(delivery, len(self.ready), holder))

@@ -97,7 +97,7 @@ class Broker:
         results: list[object] = []
         for key in EXPENSIVE_KEYS:
             binding = Binding("/", exchange, ResourceKind.QUEUE, queue, key)
-            self.node.broker.submit(
+            self.node.broker.topology.submit(
                 (commands.bind if bound else commands.unbind)(binding, ""), results.append
             )
         await until(lambda: len(results) == len(EXPENSIVE_KEYS))
@@ -373,7 +373,7 @@ def test_a_firehose_copy_over_the_budget_does_not_fail_the_publisher(
             m.ConfirmSelect(),
         )
         await broker.set_expensive_bindings("amq.rabbitmq.trace", "copies")
-        broker.node.broker.submit(commands.set_tracing("/", True), lambda result: None)
+        broker.node.broker.topology.submit(commands.set_tracing("/", True), lambda result: None)
         await until(lambda: client.socket.connection.on_sent)
         for _ in range(2):
             client.send(publish(1, exchange=LONG_KEY))

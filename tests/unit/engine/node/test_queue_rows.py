@@ -24,7 +24,7 @@ POLL_COUNT = 7200
 async def declare(node: Node, queue: str) -> None:
     """Declare a durable queue."""
     declared = asyncio.Event()
-    node.broker.administer("/", QueueDeclare(queue, durable=True), lambda answer: declared.set())
+    node.broker.topology.administer("/", QueueDeclare(queue, durable=True), lambda answer: declared.set())
     await declared.wait()
 
 

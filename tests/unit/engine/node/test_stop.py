@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import patch
 
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.node_process import Node
@@ -16,10 +17,10 @@ def test_no_task_or_turn_runs_after_stop(tmp_path: Path) -> None:
         node = Node(config, config.nodes[0], asyncio.get_running_loop())
         await node.start()
         await node.stop()
-        last_turn = node.turn_count
-        node.scheduler.wake()
-        await asyncio.sleep(0)
+        with patch.object(node.queues, "flush_links") as flush_links:
+            node.scheduler.wake()
+            await asyncio.sleep(0)
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        assert node.turn_count == last_turn
+        flush_links.assert_not_called()
 
     asyncio.run(run())

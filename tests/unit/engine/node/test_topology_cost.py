@@ -18,7 +18,7 @@ def test_deleting_a_queue_appends_one_metadata_entry(tmp_path: Path) -> None:
         node = await node_with_queues(tmp_path, 1)
         before = node.replication.multi.status(METADATA_GROUP).last
         reply: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        node.broker.administer("/", m.QueueDelete("q0"), reply.set_result)
+        node.broker.topology.administer("/", m.QueueDelete("q0"), reply.set_result)
         assert await reply == m.QueueDeleteOk(1)
         assert node.replication.multi.status(METADATA_GROUP).last == before + 1
         await node.stop()

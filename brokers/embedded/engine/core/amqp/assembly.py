@@ -28,6 +28,7 @@ from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS, check_route
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
+    from brokers.embedded.engine.core.client import ClientConnection
 
 PUBLISH = b"\x00\x3c\x00\x28"
 """The class and method IDs that start a ``basic.publish`` payload."""
@@ -116,7 +117,7 @@ class PublishAssembler:
         self._remaining_bytes -= size
 
 
-def accept_header(connection: Connection, header: bytes) -> bool:
+def accept_header(connection: ClientConnection, header: bytes) -> bool:
     """Validate a content header and its ``user_id``, and return whether the message is *special*.
 
     A special message has additional routes (CC, BCC) or needs its header rewritten (BCC, direct reply-to,
@@ -127,7 +128,7 @@ def accept_header(connection: Connection, header: bytes) -> bool:
     flags = HEADER.unpack_from(header)[3]
     if flags & USER_ID:
         claimed, user = decode_properties(header).user_id, connection.user
-        if claimed != user and not connection.broker.router.may_impersonate(connection):
+        if claimed != user and not connection.may_impersonate():
             raise precondition_failed(
                 f"user_id property set to '{claimed}' but authenticated user was '{user}'"
             )

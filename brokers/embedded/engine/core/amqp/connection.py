@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
     from brokers.embedded.engine.core.amqp.port import Broker
     from brokers.embedded.engine.core.amqp.table import Table
-    from brokers.embedded.engine.core.client import Delivery
+    from brokers.embedded.engine.core.client import CompletionCallback, Delivery
     from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 
 _MAX_CHUNKS = 64
@@ -161,7 +161,7 @@ class Connection:
         self._ignores_input = False
         self._suppress_wake = False
         self._is_receiving = False
-        self._released = False
+        self.is_released = False
         self._pending_close: str | None = None
         """The reason for a deferred close (see ``close_soon``), or None."""
         self._input_started_at = 0.0
@@ -189,10 +189,8 @@ class Connection:
             return "TLS is required"
         return "" if self.mechanism in self.settings.mechanisms else f"mechanism {self.mechanism} is disabled"
 
-    @property
-    def is_released(self) -> bool:
-        """Whether the broker has been notified that the connection is closed."""
-        return self._released
+    def may_impersonate(self) -> bool:
+        return self.broker.router.may_impersonate(self)
 
     def tune(self, channel_max: int, frame_max: int, heartbeat: int) -> None:
         """Apply the negotiated limits. 0 means no limit, or no heartbeats."""
@@ -494,22 +492,24 @@ class Connection:
         if was_paused and not self.is_paused:
             self._notify()
 
-    def stall(self) -> Callable[[], bool]:
-        """Suspend input.
-
-        Return a function that ends the suspension and returns False if the connection is closing.
-
-        If it returns True, the caller must finish its work and then call ``resume_input``.
-        """
+    def stall(
+        self, on_success: Callable[[], None], on_error: Callable[[AmqpError], None]
+    ) -> CompletionCallback:
+        """Suspend input until the broker calls the returned callback. A closing connection ignores the result."""
         self.is_stalled = True
 
-        def resume() -> bool:
+        def done(error: AmqpError | None) -> None:
             self.is_stalled = False
-            if self.state is ConnectionState.CLOSING:
-                self.resume_input()  # a close-ok may have been waiting
-            return self.state not in (ConnectionState.CLOSING, ConnectionState.CLOSED)
+            if self.is_closed:
+                return
+            if self.state is not ConnectionState.CLOSING:
+                if error is None:
+                    on_success()
+                else:
+                    on_error(error)
+            self.resume_input()  # Also while closing: a close-ok may have been waiting.
 
-        return resume
+        return done
 
     def defer_input(self) -> None:
         """Defer the remaining input to a later event loop iteration, because the time slice is used up."""
@@ -597,9 +597,9 @@ class Connection:
         self._notify()
 
     def _release(self) -> None:
-        if self._released:
+        if self.is_released:
             return
-        self._released = True
+        self.is_released = True
         self.broker.flow.leave(self)
         for channel in list(self.channels.values()):
             channel.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp import methods as m
@@ -65,20 +66,14 @@ def _start_ok(connection: Connection, method: m.ConnectionStartOk) -> None:
         user, password = connection.certificate_user, ""
     else:
         user, password = parse_credentials(method.mechanism, method.response)
-    resume = connection.stall()
 
-    def done(error: AmqpError | None) -> None:
-        if not resume():
-            return
-        if error is None:
-            settings = connection.settings
-            connection.user = connection.user or user  # The broker has set it if a token names the user.
-            connection.state = ConnectionState.TUNING
-            connection.send(m.ConnectionTune(settings.channel_max, settings.frame_max, settings.heartbeat))
-        else:
-            connection.reject_login(error)
-        connection.resume_input()
+    def send_tune() -> None:
+        settings = connection.settings
+        connection.user = connection.user or user  # The broker has set it if a token names the user.
+        connection.state = ConnectionState.TUNING
+        connection.send(m.ConnectionTune(settings.channel_max, settings.frame_max, settings.heartbeat))
 
+    done = connection.stall(send_tune, connection.reject_login)
     connection.broker.authenticate(connection, user, password, done)
 
 
@@ -105,36 +100,26 @@ def _check_negotiated(name: str, value: int, minimum: int, maximum: int) -> None
 
 def _open(connection: Connection, method: m.ConnectionOpen) -> None:
     """Open the virtual host, possibly asynchronously, and then send ``connection.open-ok``."""
-    resume = connection.stall()
 
-    def done(error: AmqpError | None) -> None:
-        if not resume():
-            return
-        if error is None:
-            connection.vhost = method.virtual_host
-            connection.state = ConnectionState.RUNNING
-            connection.send(m.ConnectionOpenOk())
-        else:
-            connection.fail(error.during(method.class_id, method.method_id))
-        connection.resume_input()
+    def send_open_ok() -> None:
+        connection.vhost = method.virtual_host
+        connection.state = ConnectionState.RUNNING
+        connection.send(m.ConnectionOpenOk())
 
+    done = connection.stall(send_open_ok, partial(_fail, connection, method))
     connection.broker.open(connection, method.virtual_host, done)
 
 
 def _update_secret(connection: Connection, method: m.ConnectionUpdateSecret) -> None:
     """Replace the token. Input is suspended, so that later frames are checked against the new token."""
-    resume = connection.stall()
-
-    def done(error: AmqpError | None) -> None:
-        if not resume():
-            return
-        if error is None:
-            connection.send(m.ConnectionUpdateSecretOk())
-        else:
-            connection.fail(error.during(method.class_id, method.method_id))
-        connection.resume_input()
-
+    done = connection.stall(
+        partial(connection.send, m.ConnectionUpdateSecretOk()), partial(_fail, connection, method)
+    )
     connection.broker.update_secret(connection, method.new_secret.decode("utf-8", "replace"), done)
+
+
+def _fail(connection: Connection, method: m.Method, error: AmqpError) -> None:
+    connection.fail(error.during(method.class_id, method.method_id))
 
 
 def parse_credentials(mechanism: str, response: bytes) -> tuple[str, str]:

@@ -17,16 +17,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.errors import AmqpError
     from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
     from brokers.embedded.engine.core.amqp.methods import BasicConsume, BasicGet, Method
-    from brokers.embedded.engine.core.client import Target
-
-
-Reply = "Method | AmqpError | None"
-ReplyCallback = Callable[["Method | AmqpError | None"], None]
-"""Receives the result of a broker call: a reply method, an error that closes the channel or connection (see
-``AmqpError.scope``), or None for no reply.
-
-It is called exactly once, either before or after the call returns.
-"""
+    from brokers.embedded.engine.core.client import CompletionCallback, ReplyCallback, Target
 
 
 class ClientObserver(Protocol):
@@ -93,7 +84,13 @@ class Subscriptions(Protocol):
     def cancel(self, consumer: Consumer) -> None:
         """Stop delivering to ``consumer``. It retains its unacked messages."""
 
-    def get(self, channel: Channel, method: BasicGet, done: Callable[..., None]) -> None:
+    def get(
+        self,
+        channel: Channel,
+        method: BasicGet,
+        create_holder: Callable[[], Consumer],
+        done: Callable[..., None],
+    ) -> None:
         """Execute basic.get, and call ``done(delivery | None, ready_count, holder)`` or ``done(error)``.
 
         ``holder`` is a pseudo-consumer that holds all messages that the channel fetched from this queue.
@@ -122,7 +119,7 @@ class Broker(Protocol):
     def server_properties(self) -> dict[str, object]: ...
 
     def authenticate(
-        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
+        self, connection: Connection, user: str, password: str, done: CompletionCallback
     ) -> None:
         """Check a password, and call ``done`` with None or with RabbitMQ's 403 ACCESS_REFUSED error.
 
@@ -130,15 +127,13 @@ class Broker(Protocol):
         it.
         """
 
-    def update_secret(
-        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
-    ) -> None:
+    def update_secret(self, connection: Connection, secret: str, done: CompletionCallback) -> None:
         """Replace the connection's access token. Calls ``done`` with error 530 if the new one is refused."""
 
     def admit_channel(self, connection: Connection) -> AmqpError | None:
         """Return error 530 if the connection's user may not open another channel."""
 
-    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
+    def open(self, connection: Connection, vhost: str, done: CompletionCallback) -> None:
         """Open ``vhost``. Call ``done`` with None, or with 530 NOT_ALLOWED if it is missing or access is denied."""
 
     def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:

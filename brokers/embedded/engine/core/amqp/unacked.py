@@ -90,10 +90,6 @@ def _group_by_consumer(entries: Iterable[tuple[Consumer, int]]) -> dict[Consumer
     return groups
 
 
-DEFAULT_ACK_TIMEOUT_MS = 1_800_000
-"""The default delivery acknowledgment timeout."""
-
-
 class AckTimeoutMonitor:
     """Enforces the delivery acknowledgment timeout on one channel.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final
 
 from brokers.embedded.engine.core.metadata.policies import (
     Policy,
@@ -48,10 +47,6 @@ class Candidate:
     policy: Policy
     in_force: bool
     why: SelectionReason
-
-
-DEFAULTED_SETTINGS: Final = ("overflow", "retention-bytes", "retention-ms")
-"""Settings that have a default in every queue except streams."""
 
 
 def matching_policies(policies: Iterable[Policy], queue: QueueInfo) -> tuple[Candidate, ...]:

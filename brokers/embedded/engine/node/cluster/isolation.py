@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from brokers.embedded.engine.core.amqp.errors import connection_forced
 from brokers.embedded.engine.core.lease import LEASE_S
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.core.amqp.connection import Connection
+    from brokers.embedded.engine.core.client import ClientConnection
     from brokers.embedded.engine.node.layers import ClusterLayer
 
 REFUSE_AFTER_FRACTION = 0.7
@@ -35,7 +36,7 @@ class Isolation:
     node lost, so a node that cannot reach it must close its clients first.
     """
 
-    def __init__(self, cluster: ClusterLayer, connections: Mapping[Connection, str]) -> None:
+    def __init__(self, cluster: ClusterLayer, connections: Collection[ClientConnection]) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
         self._peers = cluster.peers
@@ -83,4 +84,4 @@ class Isolation:
                 _log.warning("%s has reached a majority again and accepts clients", self._local.me.name)
         if is_isolated:
             for connection in list(islice((c for c in self._connections if c.vhost), CLOSE_BATCH_SIZE)):
-                connection.close(self.reason)
+                connection.fail(connection_forced(self.reason))

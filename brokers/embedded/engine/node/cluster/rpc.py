@@ -38,7 +38,7 @@ from brokers.embedded.engine.node.listeners.requests import OutcomeUnknownError,
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
     from brokers.embedded.engine.node.cluster.directory import Directory
-    from brokers.embedded.engine.node.listeners.broker import NodeBroker
+    from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
     from brokers.embedded.engine.node.local_node import LocalNode
     from brokers.embedded.engine.node.scheduler import Scheduler
 
@@ -266,17 +266,20 @@ class Api:
 class Committer:
     """Commits metadata commands for control API methods and waits for the result."""
 
-    def __init__(self, scheduler: Scheduler, broker: NodeBroker) -> None:
+    def __init__(self, scheduler: Scheduler, topology: TopologyRequests) -> None:
         self._scheduler = scheduler
-        self._broker = broker
+        self._topology = topology
 
     async def commit(self, command: Command) -> dict[str, Any]:
         """Commit ``command`` and return its result value. Raise ControlError if it is rejected."""
         command = performed_by(command, calling_user.get())
-        result: Result = await self.await_result(lambda done: self._broker.submit(command, done))
+        result: Result = await self.await_result(lambda done: self._topology.submit(command, done))
         if result.error is not None:
             raise to_control_error(result.error)
         return result.value if isinstance(result.value, dict) else {}
+
+    async def await_current_metadata(self) -> None:
+        await self.await_result(self._topology.await_lease)
 
     async def await_result(self, begin: Callable[[Callable[[Any], None]], Request]) -> Any:
         """Start a broker request with ``begin(done)``, and return the value passed to ``done``.

@@ -13,6 +13,7 @@ from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.client import CompletionCallback
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.authorization import check_not_console_vhost
 from brokers.embedded.engine.core.metadata.events import (
@@ -108,7 +109,7 @@ class NodeBroker:
         self.traffic = PublishTraffic()
         self.activity = ClientActivity(clock.now)
         self.firehose = Firehose(local.me.name, self._metadata, queues.link)
-        self._clients = ClientRegistry(metadata, local.boot, cluster.directory, connections)
+        self.registry = ClientRegistry(metadata, local.boot, cluster.directory, connections)
         self.router = PublishRouter(
             metadata, self._me, queues, backpressure, replies, self.firehose, self.traffic
         )
@@ -118,12 +119,6 @@ class NodeBroker:
         self.subscriptions = Subscriptions(
             metadata, cluster.lease, queues, isolation, replies, self.topology, self.requests, self.activity
         )
-        # The management API acts through the broker, like a client.
-        self.administer = self.topology.administer
-        self.submit = self.topology.submit
-        self.await_lease = self.topology.await_lease
-        self.default_queue_type = self.topology.default_queue_type
-        self.peer_client_counts = self._clients.peer_counts
         self.logins = Logins(self._metadata, console, scheduler.loop)
         self.token_logins: TokenLogins | None = None
         if oauth is not None:
@@ -153,12 +148,12 @@ class NodeBroker:
     @property
     def console_connections(self) -> int:
         """The number of connections to the console's virtual host, which statistics leave out."""
-        return len(self._clients.by_vhost.get(CONSOLE_VHOST, ()))
+        return len(self.registry.by_vhost.get(CONSOLE_VHOST, ()))
 
     def opened(self, connection: Connection) -> str:
         """Register a new connection and return its ID."""
         self.counters.opened += 1
-        return self._clients.add(connection)
+        return self.registry.add(connection)
 
     def register_direct(self, connection: Connection, user: str) -> None:
         """Register a direct connection of an authenticated internal user, in place of ``opened`` and a login."""
@@ -167,10 +162,10 @@ class NodeBroker:
             raise errors.not_allowed(f"user '{user}' does not exist")
         self.opened(connection)
         connection.user, connection.password_hash = user, account.password_hash
-        self._clients.on_logged_in(connection)
+        self.registry.on_logged_in(connection)
 
     def authenticate(
-        self, connection: Connection, user: str, password: str, done: Callable[[AmqpError | None], None]
+        self, connection: Connection, user: str, password: str, done: CompletionCallback
     ) -> None:
         account = self._metadata.state.users.get(user)
         connection.password_hash = "" if account is None else account.password_hash
@@ -182,20 +177,17 @@ class NodeBroker:
                 if self.revocation.reason_to_close(connection):
                     error = errors.login_refused(connection.mechanism)
                 else:
-                    self._clients.on_logged_in(connection)
+                    self.registry.on_logged_in(connection)
             self.events.login_checked(connection, connection.user or user, error)
             done(error)
 
-        if connection.login_restriction:
-            self.logins.check_restricted(connection, user, password, on_checked)
-        elif self.token_logins is not None and self.token_logins.is_token(password):
-            self.token_logins.log_in(connection, password, on_checked)
+        tokens = self.token_logins
+        if not connection.login_restriction and tokens is not None and tokens.is_token(password):
+            tokens.log_in(connection, password, on_checked)
         else:
             self.logins.check(connection, user, password, on_checked)
 
-    def update_secret(
-        self, connection: Connection, secret: str, done: Callable[[AmqpError | None], None]
-    ) -> None:
+    def update_secret(self, connection: Connection, secret: str, done: CompletionCallback) -> None:
         if connection.token is None or self.token_logins is None:
             done(None)  # A password does not expire, and the connection keeps its user.
             return
@@ -207,7 +199,7 @@ class NodeBroker:
 
         self.token_logins.update(connection, secret, on_checked)
 
-    def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
+    def open(self, connection: Connection, vhost: str, done: CompletionCallback) -> None:
         try:
             self._check_available()
             check_not_console_vhost(connection.user, vhost)
@@ -215,7 +207,7 @@ class NodeBroker:
                 self._create_console_vhost(connection, done)
                 return
             self._metadata.check_open(connection.principal, vhost)
-            self._clients.admit_to_vhost(connection, vhost)
+            self.registry.admit_to_vhost(connection, vhost)
         except AmqpError as error:
             done(error)
         else:
@@ -223,7 +215,7 @@ class NodeBroker:
             self.events.connection_opened(connection, vhost)
             done(None)
 
-    def _create_console_vhost(self, connection: Connection, done: Callable[[AmqpError | None], None]) -> None:
+    def _create_console_vhost(self, connection: Connection, done: CompletionCallback) -> None:
         """Create the reserved virtual host at its first use, then open it."""
 
         def created(result: Result | AmqpError) -> None:
@@ -236,11 +228,11 @@ class NodeBroker:
         def create(error: AmqpError | None) -> None:
             # With a lease the topology is current. Creating the virtual host again would erase its tags.
             if error is None and CONSOLE_VHOST not in self._metadata.state.vhosts:
-                self.submit(commands.set_vhost(CONSOLE_VHOST, "", ()), created)
+                self.topology.submit(commands.set_vhost(CONSOLE_VHOST, "", ()), created)
             else:
                 created(Result(error))
 
-        self.await_lease(create)
+        self.topology.await_lease(create)
 
     def _check_available(self) -> None:
         """Raise ``AmqpError`` 320 while this node is isolated or drained of its clients."""
@@ -253,7 +245,7 @@ class NodeBroker:
             )
 
     def admit_channel(self, connection: Connection) -> AmqpError | None:
-        return self._clients.admit_channel(connection)
+        return self.registry.admit_channel(connection)
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         self.subscriptions.release(channel, consumers)
@@ -269,9 +261,9 @@ class NodeBroker:
         return len(matching)
 
     def closed(self, connection: Connection) -> None:
-        if connection in self._clients.by_vhost.get(connection.vhost, ()):
+        if connection in self.registry.by_vhost.get(connection.vhost, ()):
             self.events.connection_closed(connection)
-        connection_id = self._clients.remove(connection)
+        connection_id = self.registry.remove(connection)
         if connection_id is not None:
             self.counters.on_connection_closed(connection, self._metadata.state.vhosts.get(connection.vhost))
         self.router.forget_connection(connection)
@@ -287,10 +279,10 @@ class NodeBroker:
     def topology_changed(self, event: Event) -> None:
         """Invalidate cached routes and checked headers, and review the connections whose access has changed."""
         if isinstance(event, TracingChanged):
-            for connection in self._clients.by_vhost.get(event.vhost, ()):
+            for connection in self.registry.by_vhost.get(event.vhost, ()):
                 self._update_tracing(connection, event.vhost)
         elif isinstance(event, UserChanged | UserDeleted | VHostDeleted):
-            index = self._clients.by_vhost if isinstance(event, VHostDeleted) else self._clients.by_user
+            index = self.registry.by_vhost if isinstance(event, VHostDeleted) else self.registry.by_user
             for connection in tuple(index.get(event.name, ())):
                 self.revocation.review(connection)
         self.router.on_topology_changed()

@@ -8,9 +8,11 @@ from typing import Final
 
 from brokers.embedded.engine.control.rows import ClientAction, QueueAction, Row, row_of
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.port import ReplyCallback
+from brokers.embedded.engine.core.client import (
+    ClientConnection,
+    ReplyCallback,
+)
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
 
 MAX_ENTRIES: Final = 500
@@ -52,7 +54,7 @@ class ClientActivity:
 
     def wrap_callback(
         self,
-        connection: Connection,
+        connection: ClientConnection,
         method: m.Method,
         queue: QueueInfo | None,
         find_queue: Callable[[str], QueueInfo | None],
@@ -83,7 +85,7 @@ class ClientActivity:
         return on_finished
 
     def record(
-        self, action: QueueAction, connection: Connection, queue: QueueInfo, messages: int | None = None
+        self, action: QueueAction, connection: ClientConnection, queue: QueueInfo, messages: int | None = None
     ) -> None:
         if queue.exclusive is not None or queue.auto_delete or queue.vhost == CONSOLE_VHOST:
             return

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.client import (
+    ClientConnection,
+)
 from brokers.embedded.engine.core.metadata.policies import MAX_CHANNELS, MAX_CONNECTIONS
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.directory import Directory
 
+Connection = TypeVar("Connection", bound=ClientConnection)
 
-class ClientRegistry:
+
+class ClientRegistry(Generic[Connection]):
     """Indexes a node's connections. ``connections`` maps the open ones to their IDs."""
 
     def __init__(

@@ -17,9 +17,12 @@ from weakref import WeakKeyDictionary
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
-from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Outcome
+from brokers.embedded.engine.core.client import (
+    ClientChannel,
+    ClientConsumer,
+    Outcome,
+)
 
 ADDRESS_PREFIX = DIRECT_REPLY_TO + "."
 
@@ -71,14 +74,14 @@ class Replies:
         self._me = me
         self._send = send
         self._queue = ReplyQueue()
-        self._consumers: dict[str, Consumer] = {}
+        self._consumers: dict[str, ClientConsumer] = {}
         self._addresses: WeakKeyDictionary[ClientChannel, str] = WeakKeyDictionary()
         self._pending_queries: dict[int, Callable[[bool], None]] = {}
         self._last_query_id = 0
 
     # -- channels -------------------------------------------------------------------------------------
 
-    def consume(self, channel: ClientChannel, consumer: Consumer) -> None:
+    def consume(self, channel: ClientChannel, consumer: ClientConsumer) -> None:
         """Register the channel's reply consumer.
 
         Raise ``AmqpError`` 406 if it uses manual acknowledgements or the channel already has one.
@@ -107,7 +110,7 @@ class Replies:
         if address is not None:
             del self._consumers[address]
 
-    def is_reply_consumer(self, consumer: Consumer) -> bool:
+    def is_reply_consumer(self, consumer: ClientConsumer) -> bool:
         return getattr(consumer, "queue", None) is self._queue
 
     # -- addresses ------------------------------------------------------------------------------------

@@ -6,15 +6,17 @@ import asyncio
 import hmac
 import secrets
 from collections import Counter
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.embedded.engine.core.amqp.constants import EXTERNAL
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.client import (
+    ClientConnection,
+    CompletionCallback,
+)
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.login_throttle import LoginThrottle, source_key
 from brokers.embedded.engine.core.metadata.passwords import DUMMY_HASH, verify_password
@@ -25,11 +27,9 @@ from brokers.environment import env
 
 MAX_CACHED_LOGINS = 10_000
 
-Done = Callable[[AmqpError | None], None]
 
-
-class Client(Protocol):
-    """The origin of a login: an AMQP connection, or a request to the management API."""
+class LoginOrigin(Protocol):
+    """The origin of a login: a client connection, or a request to the management API."""
 
     @property
     def peer(self) -> str: ...
@@ -52,7 +52,7 @@ class Logins:
         self._loopback_users = {*env.MQ_LOOPBACK_USERS, CONSOLE_USER}
         self._guest_check = ("", False)
         """The last checked password hash of guest, and whether it is that of the default password."""
-        self._console_logins: WeakKeyDictionary[Connection, bytes] = WeakKeyDictionary()
+        self._console_logins: WeakKeyDictionary[ClientConnection, bytes] = WeakKeyDictionary()
         self._loop = loop
         self.succeeded = 0
         self.failed = 0
@@ -64,8 +64,11 @@ class Logins:
         self._executor = ThreadPoolExecutor(1, "password")
         """A single thread, so that unauthenticated clients cannot occupy more than one core."""
 
-    def check(self, connection: Connection, user: str, password: str, done: Done) -> None:
-        """Authenticate ``user``, and call ``done`` with None or an error, possibly after a delay."""
+    def check(self, connection: ClientConnection, user: str, password: str, done: CompletionCallback) -> None:
+        """Authenticate ``user``, and call ``done`` with None or an error, possibly after a delay.
+
+        Only the console's user may use a port or mechanism that is closed to applications.
+        """
         done = self._counting(done)
         if user == CONSOLE_USER and (connection.loopback or connection.is_tunneled):
             credentials = password.encode("utf-8", "surrogateescape")
@@ -76,17 +79,12 @@ class Logins:
                 done(None)
             else:
                 self._reject(connection, user, "wrong console password or mechanism", done)
+        elif user != CONSOLE_USER and connection.login_restriction:
+            self._reject(connection, user, connection.login_restriction, done)
         else:
             self.check_user(connection, user, password, done)
 
-    def check_restricted(self, connection: Connection, user: str, password: str, done: Done) -> None:
-        """Refuse a login with a port or mechanism that is closed to applications, unless it is the console's."""
-        if user == CONSOLE_USER:
-            self.check(connection, user, password, done)
-        else:
-            self._reject(connection, user, connection.login_restriction, self._counting(done))
-
-    def check_user(self, client: Client, user: str, password: str, done: Done) -> None:
+    def check_user(self, client: LoginOrigin, user: str, password: str, done: CompletionCallback) -> None:
         """Like ``check``, but accept only users in the metadata, which excludes the console's own user."""
         if user in self._loopback_users and not client.loopback:
             self._reject(client, user, "loopback only", done)
@@ -112,16 +110,15 @@ class Logins:
             self._guest_check = guest.password_hash, matches
         return self._guest_check[1]
 
-    def revoked_connections(self) -> list[Connection]:
+    def revoked_connections(self) -> list[ClientConnection]:
         """Return the console's open connections whose password is no longer accepted."""
         return [
             connection
             for connection, password in self._console_logins.items()
-            if password not in self._console
-            and connection.state not in (ConnectionState.CLOSING, ConnectionState.CLOSED)
+            if password not in self._console and not connection.is_released
         ]
 
-    def _counting(self, done: Done) -> Done:
+    def _counting(self, done: CompletionCallback) -> CompletionCallback:
         def counted(error: AmqpError | None) -> None:
             if error is None:
                 self.succeeded += 1
@@ -131,7 +128,9 @@ class Logins:
 
         return counted
 
-    def _check_password(self, client: Client, user: str, password: str, done: Done) -> None:
+    def _check_password(
+        self, client: LoginOrigin, user: str, password: str, done: CompletionCallback
+    ) -> None:
         source, started = _source(client), self._loop.time()
         if self._throttle.delay(user, source, started) is None:
             self._reject(client, user, "too many failed attempts", done)
@@ -187,10 +186,10 @@ class Logins:
             self._hashes_in_flight[source] += 1
             self._loop.run_in_executor(self._executor, verify).add_done_callback(verified)
 
-    def _reject(self, client: Client, user: str, reason: str, done: Done) -> None:
+    def _reject(self, client: LoginOrigin, user: str, reason: str, done: CompletionCallback) -> None:
         unauthenticated_log.warning("login of %.255r from %s refused: %s", user, client.peer, reason)
         done(errors.login_refused(client.mechanism))
 
 
-def _source(client: Client) -> str:
+def _source(client: LoginOrigin) -> str:
     return source_key(client.peer.partition(" -> ")[0].rpartition(":")[0])

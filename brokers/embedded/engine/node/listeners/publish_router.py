@@ -162,8 +162,7 @@ class PublishRouter:
             return target
         return RewritingTarget(target, mark_republished(header))
 
-    def pin(self, target: Target, header: bytes) -> tuple[Target, int]:
-        return pin_target(target, header)
+    pin = staticmethod(pin_target)
 
     def _is_delayed(self, vhost: str, route: bytes, headers: Mapping[str, object]) -> bool:
         exchange, _ = split_route(route)

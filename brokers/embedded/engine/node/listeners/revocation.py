@@ -7,18 +7,20 @@ several event loop iterations, during which ``admit_delivery`` checks each batch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache, partial
+from typing import Any
 
 from brokers.embedded.engine.core.amqp.assembly import accept_header
-from brokers.embedded.engine.core.amqp.channel import Channel
-from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO, Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
-from brokers.embedded.engine.core.client import ClientConnection, ClientConsumer
+from brokers.embedded.engine.core.client import (
+    ClientConnection,
+    ClientConsumer,
+)
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER, Authorizer
 from brokers.embedded.engine.core.metadata.handlers.names import (
     authorize_publish,
@@ -37,17 +39,17 @@ Steps = Iterator[None]
 class Revocation:
     """Rechecks the permissions of a node's open connections after access has changed.
 
-    ``id_of(connection)`` returns the ID under which the connection owns exclusive queues.
+    ``connection_ids`` has the ID under which each connection owns exclusive queues.
     """
 
-    def __init__(self, metadata: Metadata, time_slice: TimeSlice, id_of: Callable[[Connection], str]) -> None:
+    def __init__(self, metadata: Metadata, time_slice: TimeSlice, connection_ids: Mapping[Any, str]) -> None:
         self._metadata = metadata
         self._slice = time_slice
-        self._id_of = id_of
+        self._connection_ids = connection_ids
         self._reviews: dict[ClientConnection, bool] = {}
         """Connections under review, and whether another change has arrived since the review began."""
 
-    def review(self, connection: Connection) -> None:
+    def review(self, connection: ClientConnection) -> None:
         """Close the connection, or those of its channels that hold something that is no longer permitted.
 
         Closing returns unacknowledged messages to their queues and rolls back transactions.
@@ -59,7 +61,7 @@ class Revocation:
         elif connection in self._reviews:
             # Not restarted: a client that keeps updating its token would postpone the end of its review.
             self._reviews[connection] = True
-        elif connection.state is ConnectionState.RUNNING:
+        elif connection.is_running:
             self._reviews[connection] = False
             self._slice.run(
                 partial(connection.call_isolated, self._continue_review, connection, self._steps(connection))
@@ -86,10 +88,10 @@ class Revocation:
             consumer.channel.fail(error)
         return True
 
-    def forget(self, connection: Connection) -> None:
+    def forget(self, connection: ClientConnection) -> None:
         self._reviews.pop(connection, None)
 
-    def reason_to_close(self, connection: Connection) -> str:
+    def reason_to_close(self, connection: ClientConnection) -> str:
         """Return why the connection's login or virtual host is no longer valid, or an empty string."""
         state, name, vhost = self._metadata.state, connection.user, connection.vhost
         user = state.users.get(name)
@@ -111,7 +113,7 @@ class Revocation:
             return f"access to vhost '{vhost}' was revoked for user '{name}'"
         return ""
 
-    def _continue_review(self, connection: Connection, steps: Steps) -> None:
+    def _continue_review(self, connection: ClientConnection, steps: Steps) -> None:
         if connection not in self._reviews:
             return
         for _ in steps:
@@ -123,7 +125,7 @@ class Revocation:
         if self._reviews.pop(connection, False):
             self.review(connection)
 
-    def _steps(self, connection: Connection) -> Steps:
+    def _steps(self, connection: ClientConnection) -> Steps:
         allowed = self._metadata.authorizer(connection.principal, connection.vhost)
         try:
             yield from self._check_exclusive_bindings(connection, allowed)
@@ -139,12 +141,14 @@ class Revocation:
                     if queue != DIRECT_REPLY_TO:  # As in RabbitMQ, this needs no permission.
                         check_read(strip_newlines(queue))
                     yield
-                yield from self._check_pending_publishes(channel)
+                for route, header in channel.pending_publishes():
+                    self.check_publish(connection, route, header)
+                    yield
             except AmqpError as error:
                 channel.fail(error)
             yield
 
-    def _check_exclusive_bindings(self, connection: Connection, allowed: Authorizer) -> Steps:
+    def _check_exclusive_bindings(self, connection: ClientConnection, allowed: Authorizer) -> Steps:
         """Recheck the permissions for bindings of the client's exclusive queues.
 
         Other bindings are shared, and stay.
@@ -153,7 +157,7 @@ class Revocation:
         vhost = state.vhosts.get(connection.vhost)
         if vhost is None:
             return
-        owner = self._id_of(connection)
+        owner = self._connection_ids.get(connection, "")
         # A bind that was authorized before the change can commit after this review. These are listed first, so
         # that one that commits during the review is not missed either.
         for bind in [c.pending_bind for c in connection.channels.values() if c.pending_bind is not None]:
@@ -169,12 +173,7 @@ class Revocation:
                 yield
             yield
 
-    def _check_pending_publishes(self, channel: Channel) -> Steps:
-        for route, header in channel.pending_publishes():
-            self.check_publish(channel.connection, route, header)
-            yield
-
-    def check_publish(self, connection: Connection, route: bytes, header: bytes) -> None:
+    def check_publish(self, connection: ClientConnection, route: bytes, header: bytes) -> None:
         """Raise ``AmqpError`` if the user is no longer permitted to publish a message that was accepted."""
         exchange, key = split_route(route)
         is_special = accept_header(connection, header)

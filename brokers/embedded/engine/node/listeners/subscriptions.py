@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.channel import Channel
-from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
-from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.port import ReplyCallback
-from brokers.embedded.engine.core.client import Delivery
+from brokers.embedded.engine.core.client import (
+    ClientChannel,
+    ClientConnection,
+    ClientConsumer,
+    Delivery,
+    ReplyCallback,
+)
 from brokers.embedded.engine.core.metadata.equivalence import check_consumer
 from brokers.embedded.engine.core.metadata.handlers.names import (
     check_not_stream,
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.manager import Queues
 
 
+_HolderFactory = Callable[[], ClientConsumer]
 _ANY_QUEUE = Dependency("the queue", errors.not_found, lambda: False)
 
 
@@ -70,21 +73,17 @@ class Subscriptions:
         self._next_consumer = 0
 
     def consume(
-        self, channel: Channel, consumer: Consumer, method: m.BasicConsume, done: ReplyCallback
+        self, channel: ClientChannel, consumer: ClientConsumer, method: m.BasicConsume, done: ReplyCallback
     ) -> None:
         if method.queue == DIRECT_REPLY_TO:
             self._replies.consume(channel, consumer)
             done(m.BasicConsumeOk(consumer.tag))
             return
         request = self._requests.start(done, channel)
-        self._with_queue(
-            request, channel, method.queue, partial(self._consume, request, channel, consumer, method)
-        )
+        self._with_queue(request, channel, method.queue, partial(self._consume, request, consumer, method))
 
-    def _consume(
-        self, request: Request, channel: Channel, consumer: Consumer, method: m.BasicConsume
-    ) -> None:
-        context, done = self._topology.context(channel), request.finish
+    def _consume(self, request: Request, consumer: ClientConsumer, method: m.BasicConsume) -> None:
+        context, done = self._topology.context(consumer.channel), request.finish
         try:
             info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
             check_consumer(info, method.exclusive, consumer.arguments)
@@ -100,17 +99,27 @@ class Subscriptions:
             elif in_use:
                 done(errors.exclusive_use(info.name, info.vhost))
             else:
-                self._activity.record("consumes", channel.connection, info)
+                self._activity.record("consumes", consumer.channel.connection, info)
                 done(m.BasicConsumeOk(consumer.tag))
 
         request.wait_for(queue_dependency(info, link), lambda: link.consumers.release(consumer))
         link.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
 
-    def get(self, channel: Channel, method: m.BasicGet, done: Callable[..., None]) -> None:
+    def get(
+        self,
+        channel: ClientChannel,
+        method: m.BasicGet,
+        create_holder: _HolderFactory,
+        done: Callable[..., None],
+    ) -> None:
         request = self._requests.start(done, channel)
-        self._with_queue(request, channel, method.queue, partial(self._get, request, channel, method))
+        self._with_queue(
+            request, channel, method.queue, partial(self._get, request, channel, method, create_holder)
+        )
 
-    def _get(self, request: Request, channel: Channel, method: m.BasicGet) -> None:
+    def _get(
+        self, request: Request, channel: ClientChannel, method: m.BasicGet, create_holder: _HolderFactory
+    ) -> None:
         context, done = self._topology.context(channel), request.finish
         try:
             info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
@@ -121,7 +130,7 @@ class Subscriptions:
             return
         holder = None if method.no_ack else link.consumers.holders.get(channel)
         if holder is None:
-            holder = Consumer(channel, "", no_ack=method.no_ack, is_get_holder=True)
+            holder = create_holder()
             holder.queue, holder.handle = link, self._next_consumer_id()
 
         def on_result(delivery: Delivery | None, ready: int) -> None:
@@ -135,30 +144,26 @@ class Subscriptions:
         request.wait_for(queue_dependency(info, link), lambda: link.consumers.cancel_get(holder))
         link.consumers.get(holder, method.no_ack, request.step(on_result))
 
-    def cancel(self, consumer: Consumer) -> None:
+    def cancel(self, consumer: ClientConsumer) -> None:
         if self._replies.is_reply_consumer(consumer):
             self._replies.forget(consumer.channel)
-        else:
-            self._with_link(consumer, lambda link: link.consumers.cancel(consumer))
-            self._with_link(
-                consumer, lambda link: self._on_consumer_released(consumer.channel.connection, link)
-            )
+        elif (link := self._current_link(consumer)) is not None:
+            link.consumers.cancel(consumer)
+            self._on_consumer_released(consumer.channel.connection, link)
 
-    def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
+    def release(self, channel: ClientChannel, consumers: Sequence[ClientConsumer]) -> None:
         """Remove a closing channel's consumers from their queues."""
         released: dict[QueueLink, bool] = {}
-
-        def release(link: QueueLink, consumer: Consumer) -> None:
-            link.consumers.release(consumer)
-            released[link] = released.get(link, False) or not consumer.is_get_holder
-
         for consumer in consumers:
-            if consumer.handle is not None:
-                self._with_link(consumer, lambda link, consumer=consumer: release(link, consumer))
+            if consumer.handle is not None and (link := self._current_link(consumer)) is not None:
+                link.consumers.release(consumer)
+                released[link] = released.get(link, False) or not consumer.is_get_holder
         for link, consumed in released.items():
             self._on_consumer_released(channel.connection, link, consumed)
 
-    def _on_consumer_released(self, connection: Connection, link: QueueLink, consumed: bool = True) -> None:
+    def _on_consumer_released(
+        self, connection: ClientConnection, link: QueueLink, consumed: bool = True
+    ) -> None:
         """Delay the connection's next close-ok or cancel-ok until the queue's leader has removed its consumer.
 
         If the connection was the last consumer of an auto-delete queue, also wait for the deletion.
@@ -182,7 +187,7 @@ class Subscriptions:
         link.requests.count_or_purge(False, answered)
 
     def _with_queue(
-        self, request: Request, channel: Channel, queue: str, proceed: Callable[[], None]
+        self, request: Request, channel: ClientChannel, queue: str, proceed: Callable[[], None]
     ) -> None:
         """Call ``proceed`` when a consumer may use ``queue``.
 
@@ -211,7 +216,6 @@ class Subscriptions:
         self._next_consumer += 1
         return self._next_consumer
 
-    def _with_link(self, consumer: Consumer, action: Callable[..., None]) -> None:
-        link = getattr(consumer, "queue", None)
-        if link is not None and self._queues.links.get(link.group) is link:
-            action(link)
+    def _current_link(self, consumer: ClientConsumer) -> QueueLink | None:
+        link: QueueLink | None = getattr(consumer, "queue", None)
+        return link if link is not None and self._queues.links.get(link.group) is link else None

@@ -12,9 +12,11 @@ from typing import Any, Final
 import jwt
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.amqp.connection import Connection
-from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.limits import TimeSlice
+from brokers.embedded.engine.core.client import (
+    ClientConnection,
+    CompletionCallback,
+)
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
@@ -30,8 +32,6 @@ MAX_USER_NAME_LENGTH: Final = 255
 
 _JWT = re.compile(r"e[wy][\w-]{16,}\.[\w-]{16,}\.[\w-]*", re.ASCII)
 """Two base64url JSON objects and a signature. The minimum lengths exclude passwords such as ``eye.of.tiger``."""
-
-Done = Callable[[AmqpError | None], None]
 
 
 class InvalidToken(ValueError):
@@ -55,7 +55,7 @@ class TokenLogins:
         self._metadata = metadata
         self._slice = time_slice
         self._loop = loop
-        self._expiry_timers: dict[Connection, asyncio.TimerHandle] = {}
+        self._expiry_timers: dict[ClientConnection, asyncio.TimerHandle] = {}
         self.keys = SigningKeys(settings, loop)
         self.succeeded = 0
         self.failed = 0
@@ -64,7 +64,7 @@ class TokenLogins:
     def is_token(password: str) -> bool:
         return _JWT.fullmatch(password) is not None
 
-    def log_in(self, connection: Connection, encoded: str, done: Done) -> None:
+    def log_in(self, connection: ClientConnection, encoded: str, done: CompletionCallback) -> None:
         def finished(is_accepted: bool) -> None:
             self.succeeded += is_accepted
             self.failed += not is_accepted
@@ -72,18 +72,23 @@ class TokenLogins:
 
         self._accept(connection, encoded, finished)
 
-    def update(self, connection: Connection, encoded: str, done: Done) -> None:
+    def update(self, connection: ClientConnection, encoded: str, done: CompletionCallback) -> None:
         """Replace the connection's token with another one of the same user."""
         refusal = errors.not_allowed("New secret was refused by one of the backends")
         self._accept(connection, encoded, lambda is_accepted: done(None if is_accepted else refusal))
 
-    def forget(self, connection: Connection) -> None:
+    def forget(self, connection: ClientConnection) -> None:
         self.keys.abandon(connection)
         if (timer := self._expiry_timers.pop(connection, None)) is not None:
             timer.cancel()
 
     def _accept(
-        self, connection: Connection, encoded: str, done: Callable[[bool], None], *, may_refresh: bool = True
+        self,
+        connection: ClientConnection,
+        encoded: str,
+        done: Callable[[bool], None],
+        *,
+        may_refresh: bool = True,
     ) -> None:
         if connection.is_released:
             done(False)
@@ -116,7 +121,7 @@ class TokenLogins:
         if previous is not None and (token.user, token.subject) != (previous.user, previous.subject):
             raise InvalidToken(f"it belongs to a different user than the connection's, '{previous.user}'")
 
-    def _watch_expiry(self, connection: Connection, token: Token) -> None:
+    def _watch_expiry(self, connection: ClientConnection, token: Token) -> None:
         remaining_s = token.expires_at - time.time()
         if remaining_s <= 0:
             connection.close_soon("credential expired")

@@ -5,16 +5,20 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.channel import Channel
-from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.port import ReplyCallback
+from brokers.embedded.engine.core.client import (
+    ClientChannel,
+    ClientConnection,
+    CompletionCallback,
+    ReplyCallback,
+)
 from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.authorization import Principal
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.handlers import decide
 from brokers.embedded.engine.core.metadata.handlers.decision import Commit, Context, Decision, QueueRequest
@@ -59,7 +63,7 @@ class TopologyRequests:
         service: MetadataService,
         queues: Queues,
         replies: Replies,
-        connections: Mapping[Connection, str],
+        connections: Mapping[Any, str],
         requests: Requests,
         counters: Counters,
         activity: ClientActivity,
@@ -85,10 +89,10 @@ class TopologyRequests:
         self.default_queue_type = env.MQ_DEFAULT_QUEUE_TYPE
         """The type of new queues that are declared without one, in vhosts that have no default."""
         self._is_event_exchange_enabled = env.MQ_EVENT_EXCHANGE
-        self._owners: dict[str, Connection] = {}
+        self._owners: dict[str, ClientConnection] = {}
         """Connections that may own exclusive queues, by ID."""
 
-    def call(self, channel: Channel, method: m.Method, done: ReplyCallback) -> None:
+    def call(self, channel: ClientChannel, method: m.Method, done: ReplyCallback) -> None:
         if isinstance(method, m.QueueDeclare) and method.queue.startswith(DIRECT_REPLY_TO):
             self._declare_reply_queue(channel, method, done)
             return
@@ -112,18 +116,7 @@ class TopologyRequests:
         request = self._requests.start(done)
         request.user = principal or ""
         self._counters.declared += isinstance(method, m.QueueDeclare) and not method.passive
-        context = Context(
-            vhost,
-            principal,
-            "",
-            self._me,
-            _new_name,
-            self._live_nodes,
-            "",
-            self.default_queue_type,
-            self._is_event_exchange_enabled,
-        )
-        self._decide(request, context, method)
+        self._decide(request, self._new_context(vhost, principal), method)
         return request
 
     def submit(self, command: commands.Command, done: Callable[[Result | AmqpError], None]) -> Request:
@@ -132,7 +125,7 @@ class TopologyRequests:
         self.with_lease(request, self._cluster, lambda: self._commit(request, command, request.finish))
         return request
 
-    def await_lease(self, done: Callable[[AmqpError | None], None]) -> Request:
+    def await_lease(self, done: CompletionCallback) -> Request:
         """Call ``done(None)`` when this node holds a topology lease, meaning that its metadata is current."""
         request = self._requests.start(done)
         self.with_lease(request, self._cluster, lambda: request.finish(None))
@@ -151,7 +144,7 @@ class TopologyRequests:
         else:
             delete()
 
-    def release_exclusive_queues(self, connection: Connection, connection_id: str) -> None:
+    def release_exclusive_queues(self, connection: ClientConnection, connection_id: str) -> None:
         """Delete the exclusive queues of a closed connection."""
         if self._owners.pop(connection_id, None) is not None:
             request = self.cleanups.begin(connection)
@@ -166,17 +159,23 @@ class TopologyRequests:
                 f"exclusive queue '{queue.name}' was deleted while this node was unreachable"
             )
 
-    def context(self, channel: Channel) -> Context:
+    def context(self, channel: ClientChannel) -> Context:
         """Return the state that the names and permissions in a channel's method are resolved with."""
         connection = channel.connection
+        connection_id = self._connections.get(connection, "")
+        return self._new_context(connection.vhost, connection.principal, connection_id, channel.last_queue)
+
+    def _new_context(
+        self, vhost: str, principal: Principal | None, connection_id: str = "", last_queue: str = ""
+    ) -> Context:
         return Context(
-            connection.vhost,
-            connection.principal,
-            self._connections.get(connection, ""),
+            vhost,
+            principal,
+            connection_id,
             self._me,
             _new_name,
             self._live_nodes,
-            channel.last_queue,
+            last_queue,
             self.default_queue_type,
             self._is_event_exchange_enabled,
         )
@@ -189,7 +188,9 @@ class TopologyRequests:
             request.wait_for(dependency.awaiting_topology())
             self._requests.defer(request, self._lease.is_valid, proceed)
 
-    def _declare_reply_queue(self, channel: Channel, method: m.QueueDeclare, done: ReplyCallback) -> None:
+    def _declare_reply_queue(
+        self, channel: ClientChannel, method: m.QueueDeclare, done: ReplyCallback
+    ) -> None:
         """Answer a declare of the direct reply-to pseudo-queue or of a reply address.
 
         The pseudo-queue always exists. An address exists while its channel consumes replies.

@@ -190,7 +190,7 @@ class Queues:
                 self._local.boot,
                 self.load,
                 send=self.send,
-                mark=self._mark_link,
+                mark=self.schedule_flush,
                 congested=self._is_congested,
                 identify=encode_consumer_identity,
                 admit=self._admit_delivery,
@@ -225,13 +225,10 @@ class Queues:
             link.settlements.release_acks()
         self._links_with_delayed_acks.clear()
 
-    def _mark_link(self, link: QueueLink) -> None:
-        self._dirty_links.append(link)
-        self._wake()
-
     def schedule_flush(self, link: QueueLink) -> None:
         """Send the link's pending client requests to the queue's leader in the next event loop iteration."""
-        self._mark_link(link)
+        self._dirty_links.append(link)
+        self._wake()
 
     def send(self, node: int, message: m.Message) -> None:
         """Send a queue session message (publish, delivery, ack, ...) to ``node``, which may be this node.
