@@ -88,10 +88,10 @@ class Core:
         self.delivered: deque[tuple[int, int]] = deque()
         self.now = self.serial = 0
         self.longest_iteration_s = 0.0
-        self.lead()
+        self.become_leader()
 
-    def lead(self) -> None:
-        self.state.open_term(self.state.applied + 1)
+    def become_leader(self) -> None:
+        self.state.apply_term_start(self.state.applied + 1)
         self.leader = QueueLeader(1, 1, self.state, [], self.log.__getitem__, self.settings, self.now)
         self.leader.receive(1, m.Attach(1, 1, WINDOW, False, False, False, False, False, 0, 0, []))
 
@@ -151,7 +151,7 @@ def report_core() -> None:
             core.run_until_idle()
         core.delivered.clear()
         core.longest_iteration_s, started_at = 0.0, time.process_time()
-        core.lead()
+        core.become_leader()
         core.run_until_idle()
         print(
             f"{name:32}{(time.process_time() - started_at) * 1000:8.1f} ms from a new leader to the delivery of "

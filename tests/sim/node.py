@@ -1,4 +1,4 @@
-"""A simulated node. It drives ``Multi`` as a real node does, on a simulated disk and network."""
+"""A simulated node. It drives ``MultiRaft`` as a real node does, on a simulated disk and network."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import struct
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.raft.messages import Message
-from brokers.embedded.engine.core.raft.multi import Multi, empty_image
+from brokers.embedded.engine.core.raft.multi import MultiRaft, empty_image
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Snapshot
 from brokers.embedded.engine.core.raft.types import Committed, Membership, Ready, Role
 from tests.sim.checks import chain_digest, initial_digest
@@ -44,7 +44,7 @@ class Node:
         self.destroyed = False
         self.paused = False
         self.sync_scale = 1.0
-        self.multi: Multi
+        self.multi: MultiRaft
         self.machines: dict[int, StateMachine] = {}
         self.initial_memberships: dict[int, Membership] = {}
         self.proposed: dict[tuple[int, int], tuple[int, bytes]] = {}

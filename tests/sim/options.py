@@ -66,7 +66,7 @@ class Options:
             chunk_bytes=rng.choice([20, 100]) if small else 1 << 20,
             chunk_window=rng.choice([1, 3]),
             max_concurrent_elections=random.Random(f"elections {seed}").choice([1, 2, 128]),
-            eager_groups=frozenset({2}),
+            low_latency_groups=frozenset({2}),
         )
         random_faults = tuple(fault for fault in FAULTS if rng.random() < 0.6)
         lossy = rng.random() < 0.5

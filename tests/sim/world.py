@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from brokers.embedded.engine.core.raft.multi import Multi
+from brokers.embedded.engine.core.raft.multi import MultiRaft
 from brokers.embedded.engine.core.raft.records import Entry
 from brokers.embedded.engine.core.raft.types import Membership, Role, Settings
 from tests.sim.checks import Checks, Violation
@@ -24,7 +24,7 @@ CATCH_UP_TIMEOUT_S = 120.0
 class World:
     """One simulation run."""
 
-    def __init__(self, options: Options, multi: type[Multi] = Multi) -> None:
+    def __init__(self, options: Options, multi: type[MultiRaft] = MultiRaft) -> None:
         self.options = options
         self.multi_class = multi
         self.rng = random.Random(f"world {options.seed}")
@@ -38,7 +38,7 @@ class World:
         self.members: set[int] = set()
         """Nodes that should end up as voters of all groups. Empty means any."""
 
-    def multi(self, me: int, boot: int, disk: Disk, rng: random.Random, settings: Settings) -> Multi:
+    def multi(self, me: int, boot: int, disk: Disk, rng: random.Random, settings: Settings) -> MultiRaft:
         """Create the Raft implementation under test."""
         return self.multi_class(me, boot, disk, rng, settings)
 

@@ -452,7 +452,7 @@ class ClusterConfig:
 
     def secrets(self) -> Keyring:
         """Return the cluster secrets that a node accepts. Raises ConfigError."""
-        return Keyring(self.secret(), map(bytes.fromhex, self._accepted(Credential.SECRET)))
+        return Keyring(self.secret(), map(bytes.fromhex, self._accepted_values(Credential.SECRET)))
 
     def console_password(self) -> str:
         """Return the console's AMQP password, which is derived from the cluster secret until it is first rotated.
@@ -466,7 +466,7 @@ class ClusterConfig:
 
     def console_passwords(self) -> Keyring:
         """Return the console passwords that a node accepts. Raises ConfigError."""
-        others = map(str.encode, self._accepted(Credential.CONSOLE_PASSWORD))
+        others = map(str.encode, self._accepted_values(Credential.CONSOLE_PASSWORD))
         return Keyring(self.console_password().encode(), others)
 
     def rotation(self, credential: Credential) -> Rotation | None:
@@ -477,14 +477,14 @@ class ClusterConfig:
             path = Rotation.path(self.folder, credential)
             raise ConfigError(f"{path} cannot be read: {error}; restore it") from error
 
-    def _accepted(self, credential: Credential) -> list[str]:
+    def _accepted_values(self, credential: Credential) -> list[str]:
         rotation = self.rotation(credential)
         return [] if rotation is None else rotation.accepted
 
     def rotating_certificates(self) -> dict[str, set[str]]:
         """Return the certificates that are also accepted during a rotation, by host. Raises ConfigError."""
         by_host: dict[str, set[str]] = {}
-        for entry in self._accepted(Credential.CERTIFICATES):
+        for entry in self._accepted_values(Credential.CERTIFICATES):
             host, _, certificate = entry.partition(" ")
             by_host.setdefault(host, set()).add(certificate)
         return by_host

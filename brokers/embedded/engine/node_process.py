@@ -33,7 +33,7 @@ from brokers.embedded.engine.management.client_details import ClientDetailsApi
 from brokers.embedded.engine.management.clients import ClientRows, ClientsApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.console_host import ConsoleHostApi, ConsoleTokens
-from brokers.embedded.engine.management.dead_letter_survey import SurveyApi
+from brokers.embedded.engine.management.dead_letter_summary import DeadLetterSummaryApi
 from brokers.embedded.engine.management.delayed_messages import DelayedApi
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.forced_recovery import ForcedRecoveryApi
@@ -57,11 +57,11 @@ from brokers.embedded.engine.node.alarms import DISK, Alarms
 from brokers.embedded.engine.node.clocks import SteadyClock, boot_time_ns
 from brokers.embedded.engine.node.cluster.applier import Applier
 from brokers.embedded.engine.node.cluster.balancer import Balancer
-from brokers.embedded.engine.node.cluster.directory import Directory
+from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
 from brokers.embedded.engine.node.cluster.discovery import DiscoveryApi
 from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.cluster.isolation import Isolation
-from brokers.embedded.engine.node.cluster.locator import Locator
+from brokers.embedded.engine.node.cluster.locator import PeerLocator
 from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
 from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.membership import Memberships
@@ -71,7 +71,7 @@ from brokers.embedded.engine.node.cluster.peer_dispatcher import PeerDispatcher
 from brokers.embedded.engine.node.cluster.peers import LEASE, REPLY, Peers
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess, StartupDefinitions
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.cluster.rpc import Calls, Committer
+from brokers.embedded.engine.node.cluster.rpc import Committer, RpcDispatcher
 from brokers.embedded.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.embedded.engine.node.cluster.startup import Startup
 from brokers.embedded.engine.node.disk_scan import DiskScan
@@ -85,7 +85,7 @@ from brokers.embedded.engine.node.listeners.amqp import (
 from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressure
 from brokers.embedded.engine.node.listeners.broker import ClientControls, NodeBroker
 from brokers.embedded.engine.node.listeners.consumer_timeouts import AckTimeouts
-from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.tunnel import TunnelHandshake
 from brokers.embedded.engine.node.local_node import Credentials, LocalNode
@@ -200,8 +200,8 @@ class Node:
             members=lambda: metadata.state.nodes.keys(),
         )
         scheduler.on_tick(Phase.LEASE, lease.tick)
-        self.directory = directory = Directory(metadata, local, peers)
-        self.calls = Calls(
+        self.directory = directory = ClusterDirectory(metadata, local, peers)
+        self.calls = RpcDispatcher(
             metadata,
             local,
             directory,
@@ -225,7 +225,7 @@ class Node:
             on_own_change=lambda command, result: self.broker.events.command_applied(command, result),
         )
         scheduler.on_tick(Phase.REQUESTS, lambda: self.service.tick(scheduler.now()))
-        self._locator = Locator(cluster, self._credentials)
+        self._locator = PeerLocator(cluster, self._credentials)
         self.disks = disks = SlowDiskDetector()
         scheduler.on_tick(
             Phase.SLOW_CHECKS, lambda: disks.record_sample(me, log.stalled_for(scheduler.now()))
@@ -258,7 +258,7 @@ class Node:
             exempt_bytes=lambda: self.backpressure.exempt_bytes,
         )
         self.backpressure = QueueBackpressure(cluster, self.queues, self.alarms, connections)
-        self.replies = Replies(
+        self.replies = DirectReplies(
             self.local.me.id,
             lambda node, parts, address: peers.send(node, REPLY, parts, address),
             self.lease.is_current,
@@ -383,7 +383,7 @@ class Node:
             RetentionLeaseApi(*layers),
             RotationApi(*layers, credentials, machines, self.control, attachments),
             SalvageApi(*layers, self.repairs),
-            SurveyApi(*layers),
+            DeadLetterSummaryApi(*layers),
             TailsApi(*layers),
             TopologyApi(*layers),
             TrafficControlApi(*layers, view),

@@ -17,7 +17,7 @@ from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.config import SECRET_BYTES, ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.control import auth, port
 from brokers.embedded.engine.control.discovery import encode_answer, node_config, parse_answer
-from brokers.embedded.engine.control.join_secret import check_shown_certificate
+from brokers.embedded.engine.control.join_secret import check_presented_certificate
 from brokers.embedded.engine.control.protocol import (
     DISCOVER,
     JOIN_SECRET,
@@ -27,7 +27,7 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.server import ControlServer
 from brokers.embedded.engine.core import formation
-from brokers.embedded.engine.core.formation import Applicant, Empty, Plan
+from brokers.embedded.engine.core.formation import Applicant, EmptyMachine, Plan
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.files import remove_durably, write_atomically
 from brokers.embedded.engine.node_names import name_for_host
@@ -74,7 +74,7 @@ class Application:
         self._rejoin_delay_s = env.MQ_REJOIN_DELAY
         self._status, self._reported_at = "", 0.0
         self._poll_interval_s = MIN_POLL_INTERVAL_S
-        self._state: Empty
+        self._state: EmptyMachine
 
     async def run(self) -> None:
         """Return when cluster.json exists. Raises ConfigError or HomeError."""
@@ -117,7 +117,7 @@ class Application:
                     self._poll_interval_s = min(1.2 * self._poll_interval_s, MAX_POLL_INTERVAL_S)
                 case formation.Promise(plan):
                     self._save(replace(self._state, promise=plan))
-                case formation.Found(plan):
+                case formation.CreateCluster(plan):
                     self._found(plan)
                     return
                 case formation.Join(addresses):
@@ -175,14 +175,14 @@ class Application:
             stored = parse_answer(json.loads(path.read_bytes())) if path.exists() else None
         except (OSError, ValueError, ControlError) as error:
             raise ConfigError(f"{path} cannot be read: {error}; delete it") from error
-        if isinstance(stored, Empty) and stored.machine == self._machine():
+        if isinstance(stored, EmptyMachine) and stored.machine == self._machine():
             self._state = replace(stored, settings=self._discovery.settings)
         else:
             self._renew_key()
 
     def _renew_key(self) -> None:
         machine_keys.install(self._folder, machine_keys.generate())
-        self._save(Empty(self._machine(), self._discovery.settings))
+        self._save(EmptyMachine(self._machine(), self._discovery.settings))
 
     def _machine(self) -> Applicant:
         node = self._node
@@ -190,7 +190,7 @@ class Application:
             node.host, machine_keys.certificate(self._folder), node.amqp, node.peer, node.management
         )
 
-    def _save(self, state: Empty) -> None:
+    def _save(self, state: EmptyMachine) -> None:
         write_atomically(self._folder / _STATE_FILE, json.dumps(encode_answer(state)).encode())
         self._state = state
 
@@ -199,7 +199,7 @@ class Application:
     def _lookup_secret(self, hello: dict[str, Any]) -> bytes:
         if hello.get("invitation") != JOIN_SECRET:
             raise auth_failed(_NOT_A_MEMBER)
-        check_shown_certificate(hello, self._state.machine.certificate)
+        check_presented_certificate(hello, self._state.machine.certificate)
         return self._discovery.secret.key()
 
     async def call(self, method: str, params: dict[str, Any]) -> object:

@@ -14,7 +14,7 @@ from brokers.embedded.engine.control.client import CONNECT_TIMEOUT_S, ControlCli
 from brokers.embedded.engine.control.discovery import parse_answer
 from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.embedded.engine.control.protocol import DISCOVER, UNAVAILABLE, ControlError
-from brokers.embedded.engine.core.formation import Answer, Silent
+from brokers.embedded.engine.core.formation import Answer, UnresponsivePeer
 from brokers.embedded.engine.peer_list import Peer, PeerList
 
 _T = TypeVar("_T")
@@ -60,7 +60,7 @@ class Discovery:
             try:
                 addresses = await resolver.resolve(name)
             except resolver.ResolutionError as error:
-                return {name: Silent(str(error))}
+                return {name: UnresponsivePeer(str(error))}
             # Also with a size of 1: each machine that reached only itself would found a cluster.
             if self.peers.is_discovery_name or len(addresses) > 1:
                 targets = tuple(Peer(address, port) for address in addresses)
@@ -88,4 +88,4 @@ class Discovery:
             )
         except ControlError as error:
             reason = error.text.rpartition(f"{endpoint}: ")[2] if error.code == UNAVAILABLE else error.text
-            return Silent(reason)
+            return UnresponsivePeer(reason)

@@ -16,7 +16,7 @@ _log = logging.getLogger(__name__)
 def check_host_change(home: Path, host: str | None) -> None:
     """Raise ConfigError if ``host`` is new, and the nodes of ``home`` still answer at their stored host.
 
-    The other machines refuse such a copy too (``Locator``), but one that has a majority of the nodes would not
+    The other machines refuse such a copy too (``PeerLocator``), but one that has a majority of the nodes would not
     need them to serve clients.
     """
     if host is None or not ClusterConfig.path(home).exists():

@@ -86,7 +86,7 @@ class FakeQueueLog:
         if kind == KIND_DATA:
             self.state.apply(entry.index, payload)
         else:
-            self.state.open_term(entry.index)
+            self.state.apply_term_start(entry.index)
 
 
 class FakeLogs(Logs):

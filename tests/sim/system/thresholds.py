@@ -47,7 +47,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
     },
     "core.session.link_publishes": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB)},
     "core.session.link_settlements": {"MAX_DELAYED_ACKS": (128, 2)},
-    "core.session.mover": {"MAX_ENTRIES_PER_ITERATION": (64, 1), "MIN_SPACE_AMPLIFICATION": (4, 2)},
+    "core.session.compactor": {"MAX_ENTRIES_PER_ITERATION": (64, 1), "MIN_SPACE_AMPLIFICATION": (4, 2)},
     "core.session.settlements": {"MAX_PENDING_ACKS": (256, 1), "MAX_RETURNS_PER_ITERATION": (4096, 3)},
     "core.session.expiry_and_limits": {
         "MAX_DEAD_LETTERS_IN_FLIGHT": (1024, 2),

@@ -13,16 +13,16 @@ from brokers.embedded.engine.core.formation import (
     Answer,
     Applicant,
     Conflict,
+    CreateCluster,
     Duplicate,
-    Empty,
-    Found,
+    EmptyMachine,
     Join,
     KnownNode,
     Member,
     Promise,
     Removed,
     RenewKey,
-    Silent,
+    UnresponsivePeer,
     Wait,
 )
 from brokers.embedded.engine.node_names import name_for_host
@@ -31,8 +31,8 @@ SIZE = 3
 DELAY_S = 120
 
 
-def empty(host: str, key: str = "new", settings: str = "a,b,c") -> Empty:
-    return Empty(Applicant(host, f"{host}-{key}", 1, 2, 3), settings)
+def empty(host: str, key: str = "new", settings: str = "a,b,c") -> EmptyMachine:
+    return EmptyMachine(Applicant(host, f"{host}-{key}", 1, 2, 3), settings)
 
 
 def member(host: str, cluster_id: str = "x", hosts: str = "abc", *, is_serving: bool = True) -> Member:
@@ -40,7 +40,7 @@ def member(host: str, cluster_id: str = "x", hosts: str = "abc", *, is_serving: 
     return Member(host, cluster_id, is_serving, nodes, next_id=4)
 
 
-def decide(me: Empty, **others: Answer) -> formation.Action:
+def decide(me: EmptyMachine, **others: Answer) -> formation.Action:
     return formation.decide(me, SIZE, {me.machine.host: me, **others}, "new", DELAY_S)
 
 
@@ -51,7 +51,7 @@ def reason(action: formation.Action) -> str:
 
 def test_waiting_machine_names_the_obstacle() -> None:
     me = empty("a")
-    assert "waiting for c (refused)" in reason(decide(me, b=empty("b"), c=Silent("refused")))
+    assert "waiting for c (refused)" in reason(decide(me, b=empty("b"), c=UnresponsivePeer("refused")))
     assert "c has a,c,d" in reason(decide(me, b=empty("b"), c=empty("c", settings="a,c,d")))
     assert "leads to 2: a, b" in reason(decide(me, b=empty("b"), alias=empty("b")))
     assert "two machines are called b" in reason(decide(me, b=empty("b"), c=empty("b", "other")))
@@ -60,8 +60,8 @@ def test_waiting_machine_names_the_obstacle() -> None:
 
 def test_empty_machine_joins_only_a_cluster_with_a_majority() -> None:
     me, survivor = empty("a"), member("c", is_serving=False)
-    assert decide(me, b=Silent("down"), c=member("c")) == Join(("c",))
-    assert "to have a majority" in reason(decide(me, b=Silent("down"), c=survivor))
+    assert decide(me, b=UnresponsivePeer("down"), c=member("c")) == Join(("c",))
+    assert "to have a majority" in reason(decide(me, b=UnresponsivePeer("down"), c=survivor))
     assert "on c, run 'mqconsole cluster recover --lost a b'" in reason(decide(me, b=empty("b"), c=survivor))
     assert decide(empty("d"), a=member("a", "y"), b=member("b"), c=member("c")) == Join(("b", "c"))
 
@@ -83,7 +83,7 @@ def test_membership_review() -> None:
         return formation.review_membership(me, {3}, SIZE, answers)
 
     me, without_me = member("c", is_serving=False), member("a", hosts="ab")
-    assert review(me, a=member("a"), b=Silent("down")) is None
+    assert review(me, a=member("a"), b=UnresponsivePeer("down")) is None
     assert review(me, a=without_me) == Removed("a")
     assert review(me, a=replace(without_me, next_id=3)) is None, "a lagging member has not seen the join yet"
     clone = replace(me, nodes=(*me.nodes[:2], replace(me.nodes[2], linked_boot=99)))
@@ -143,7 +143,7 @@ def test_node_is_named_after_its_host_if_possible(host: str, name: str) -> None:
 class SimulatedMachine:
     """``volume`` survives a crash. The answers of the current round and the unfinished action do not."""
 
-    volume: Empty | str
+    volume: EmptyMachine | str
     is_up: bool = False
     unasked: list[str] | None = None
     answers: dict[str, Answer] = field(default_factory=dict)
@@ -165,7 +165,7 @@ class World:
         self.has_faults = True
         self._isolated: set[str] = set()
 
-    def _new_volume(self, host: str) -> Empty:
+    def _new_volume(self, host: str) -> EmptyMachine:
         return empty(host, str(next(self._serials)))
 
     def live_clusters(self) -> set[str]:
@@ -183,11 +183,11 @@ class World:
                 self._isolated = {name for name in self.machines if self.random.random() < 0.15}
             elif not machine.is_up:
                 machine.is_up = True
-            elif isinstance(machine.volume, Empty):
+            elif isinstance(machine.volume, EmptyMachine):
                 self._step(host, machine, machine.volume)
             assert len(self.live_clusters()) <= 1
 
-    def _step(self, host: str, machine: SimulatedMachine, me: Empty) -> None:
+    def _step(self, host: str, machine: SimulatedMachine, me: EmptyMachine) -> None:
         if machine.action is not None:
             self._act(host, machine, me)
         elif machine.unasked is None:
@@ -212,17 +212,17 @@ class World:
         machine = self.machines.get(peer)
         is_cut_off = self.has_faults and (host in self._isolated) != (peer in self._isolated)
         if machine is None or not machine.is_up or is_cut_off:
-            return Silent("unreachable")
-        if isinstance(machine.volume, Empty):
+            return UnresponsivePeer("unreachable")
+        if isinstance(machine.volume, EmptyMachine):
             return machine.volume
         nodes = tuple(KnownNode(0, name, name, key) for name, key in self.clusters[machine.volume].items())
         return Member(peer, machine.volume, True, nodes)
 
-    def _act(self, host: str, machine: SimulatedMachine, me: Empty) -> None:
+    def _act(self, host: str, machine: SimulatedMachine, me: EmptyMachine) -> None:
         match machine.action:
             case Promise(plan):
                 machine.volume = replace(me, promise=plan)
-            case Found(plan):
+            case CreateCluster(plan):
                 assert len({founder.host for founder in plan.founders}) == SIZE
                 self.clusters[plan.cluster_id] = {
                     founder.host: founder.certificate for founder in plan.founders

@@ -78,7 +78,7 @@ def cause_from_headers(headers: Mapping[str, object], key: str, body: bytes) -> 
     """Like ``cause_of``, for a message with decoded ``headers`` and the routing key ``key``."""
     death = last_death(headers)
     details = cause_details(headers, key)
-    task = task_name(headers, b"") or task_name({}, _beginning_of(body))
+    task = task_name(headers, b"") or task_name({}, _decompressed_prefix(body))
     return Cause(
         death.reason if death is not None else "",
         death.queue if death is not None else "",
@@ -89,7 +89,7 @@ def cause_from_headers(headers: Mapping[str, object], key: str, body: bytes) -> 
     )
 
 
-def _beginning_of(body: bytes) -> bytes:
+def _decompressed_prefix(body: bytes) -> bytes:
     """Return the start of the decompressed body, which is enough to read a Celery task's name and ID."""
     try:
         return (

@@ -7,21 +7,21 @@ from typing import Any, TypedDict
 
 from brokers.embedded.engine.config import ConfigError, NodeConfig
 from brokers.embedded.engine.control.protocol import ControlError, bad_request, validate
-from brokers.embedded.engine.core.formation import Applicant, Empty, Member
+from brokers.embedded.engine.core.formation import Applicant, EmptyMachine, Member
 
 
 class MachineState(TypedDict, total=False):
     """Either the state of a machine without data, or that of a member."""
 
-    empty: Empty
+    empty: EmptyMachine
     member: Member
 
 
-def encode_answer(answer: Empty | Member) -> dict[str, Any]:
-    return {"empty" if isinstance(answer, Empty) else "member": asdict(answer)}
+def encode_answer(answer: EmptyMachine | Member) -> dict[str, Any]:
+    return {"empty" if isinstance(answer, EmptyMachine) else "member": asdict(answer)}
 
 
-def parse_answer(data: Any) -> Empty | Member:
+def parse_answer(data: Any) -> EmptyMachine | Member:
     """Parse a result of ``encode_answer``, ignoring unknown fields. Raise ``ControlError`` if it is invalid."""
     try:
         state = validate(data, MachineState)

@@ -55,7 +55,7 @@ def _derive_key(secret: bytes) -> bytes:
     return hashlib.scrypt(secret, salt=b"mqconsole join secret, version 1", n=2**14, r=8, p=1, dklen=32)
 
 
-def check_shown_certificate(hello: dict[str, Any], own_certificate: str | None) -> None:
+def check_presented_certificate(hello: dict[str, Any], own_certificate: str | None) -> None:
     """Raise ``ControlError`` unless the client saw this server's certificate, and not a man in the middle."""
     if own_certificate is None or hello.get("shown") != own_certificate:
         raise auth_failed("a different server answered at this address; no secret was sent to it")

@@ -51,7 +51,7 @@ class KnownNode:
 
 
 @dataclass(frozen=True, slots=True)
-class Empty:
+class EmptyMachine:
     """The discovery response of a machine that has no cluster data."""
 
     machine: Applicant
@@ -75,13 +75,13 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Silent:
+class UnresponsivePeer:
     """A peer that gave no authenticated answer."""
 
     reason: str
 
 
-Answer = Empty | Member | Silent
+Answer = EmptyMachine | Member | UnresponsivePeer
 Answers = Mapping[str, Answer]
 """The answers by address. Several addresses can lead to one machine."""
 
@@ -99,7 +99,7 @@ class Promise:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class CreateCluster:
     """The action of creating the planned cluster, with this machine as its first member."""
 
     plan: Plan
@@ -120,14 +120,14 @@ class RenewKey:
     """
 
 
-Action = Wait | Promise | Found | Join | RenewKey
+Action = Wait | Promise | CreateCluster | Join | RenewKey
 
 
 _STATEFUL_SET_POD: Final = re.compile(r"[^.]+-(?P<ordinal>[0-9]+)\.[^.]+\.[^.]+\.svc(\..+)?")
 
 
 def decide(
-    me: Empty,
+    me: EmptyMachine,
     size: int,
     answers: Answers,
     new_cluster_id: str,
@@ -146,7 +146,7 @@ def decide(
         is_discovery_name: True if the answers come from the addresses of one DNS name, which may omit machines.
     """
     members = {address: answer for address, answer in answers.items() if isinstance(answer, Member)}
-    empty = {answer.machine.host: answer for answer in answers.values() if isinstance(answer, Empty)}
+    empty = {answer.machine.host: answer for answer in answers.values() if isinstance(answer, EmptyMachine)}
     if members:
         return _decide_to_join(me.machine, size, members, empty, rejoin_delay_s)
     if is_discovery_name and _is_scale_up_pod(me.machine.host, size):
@@ -174,7 +174,11 @@ def decide(
         if plan.founders != founders:
             return Promise(None)
         missing = [founder.host for founder in founders if empty[founder.host].promise != plan]
-        return Wait(f"waiting for {_list(missing)} to agree to a new cluster") if missing else Found(plan)
+        return (
+            Wait(f"waiting for {_list(missing)} to agree to a new cluster")
+            if missing
+            else CreateCluster(plan)
+        )
     if founders[0] == me.machine:
         return Promise(Plan(new_cluster_id, me.settings, founders))
     proposal = empty[founders[0].host].promise
@@ -193,10 +197,14 @@ def _is_scale_up_pod(host: str, size: int) -> bool:
     return pod is not None and int(pod["ordinal"]) > size
 
 
-def _founding_obstacle(me: Empty, size: int, answers: Answers, empty: Mapping[str, Empty]) -> str:
+def _founding_obstacle(
+    me: EmptyMachine, size: int, answers: Answers, empty: Mapping[str, EmptyMachine]
+) -> str:
     """Return the reason why these answers do not permit a new cluster, or an empty string."""
     silent = [
-        f"{address} ({answer.reason})" for address, answer in answers.items() if isinstance(answer, Silent)
+        f"{address} ({answer.reason})"
+        for address, answer in answers.items()
+        if isinstance(answer, UnresponsivePeer)
     ]
     if different := [answer for answer in empty.values() if answer.settings != me.settings]:
         return (
@@ -209,7 +217,7 @@ def _founding_obstacle(me: Empty, size: int, answers: Answers, empty: Mapping[st
             "silent peer may hold the data of an existing one"
         )
     for answer in answers.values():
-        if isinstance(answer, Empty) and answer.machine != empty[answer.machine.host].machine:
+        if isinstance(answer, EmptyMachine) and answer.machine != empty[answer.machine.host].machine:
             return f"two machines are called {answer.machine.host}; give each machine its own MQ_HOST"
     if len(empty) < size:
         return f"waiting for {size} machines, but MQ_PEERS leads to {len(empty)}: {_list(empty) or 'none'}"
@@ -218,7 +226,7 @@ def _founding_obstacle(me: Empty, size: int, answers: Answers, empty: Mapping[st
     return ""
 
 
-def _await_outcome(plan: Plan, empty: Mapping[str, Empty]) -> Action:
+def _await_outcome(plan: Plan, empty: Mapping[str, EmptyMachine]) -> Action:
     """Return the next action of a founder that has stored ``plan``: wait, or delete a plan that cannot commit."""
     coordinator = plan.founders[0]
     answer = empty.get(coordinator.host)
@@ -233,7 +241,11 @@ def _await_outcome(plan: Plan, empty: Mapping[str, Empty]) -> Action:
 
 
 def _decide_to_join(
-    me: Applicant, size: int, members: Mapping[str, Member], empty: Mapping[str, Empty], rejoin_delay_s: float
+    me: Applicant,
+    size: int,
+    members: Mapping[str, Member],
+    empty: Mapping[str, EmptyMachine],
+    rejoin_delay_s: float,
 ) -> Action:
     clusters = _hosts_by_cluster(members.values())
     if len(clusters) > 1:

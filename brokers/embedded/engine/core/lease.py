@@ -134,12 +134,12 @@ class TopologyLease:
         self._expires_at = -inf
         self._grants: dict[int, float] = {}
         """The expiry time of the lease grant that this node has from each peer."""
-        self._current_until = -inf
+        self._read_lease_expires_at = -inf
         self._read_grants: dict[int, float] = {}
         self._early_grants: dict[int, tuple[FrameType, int, float]] = {}
         """Type, log index and expiry of received lease grants that wait until this node applies that index."""
 
-        self._issued: dict[int, tuple[int, float]] = {}
+        self._issued_grants: dict[int, tuple[int, float]] = {}
         """Metadata log index and expiry time of the latest lease grant to each peer."""
         # A previous process of this node may have issued grants.
         self._unknown_grants_expire_at = clock() + LEASE_S * DRIFT_FACTOR
@@ -147,8 +147,8 @@ class TopologyLease:
         self._barrier: _Barrier | None = None
         self._barrier_count = 0
         self._completed_index = 0
-        self._last_addition = 0
-        self._next_waiters: list[Callable[[], None]] = []
+        self._last_route_addition_index = 0
+        self._next_barrier_waiters: list[Callable[[], None]] = []
         self._reports: dict[int, tuple[int, dict[int, float]]] = {}
         """The index and lease expiries of each peer's highest ``APPLIED``, which can precede the barrier."""
         self._submitters: set[int] = set()
@@ -166,7 +166,7 @@ class TopologyLease:
     def is_current(self) -> bool:
         """Return whether this node has applied every topology change that was acknowledged before now."""
         now = self._clock()
-        return now < self._expires_at or now < self._current_until
+        return now < self._expires_at or now < self._read_lease_expires_at
 
     def activate(self) -> None:
         """Start to hold and grant leases. Call this once a metadata command of this process has been applied.
@@ -181,7 +181,7 @@ class TopologyLease:
     def release(self) -> None:
         """Give up the lease permanently, so that peers need not wait for it to expire."""
         self._is_active = False
-        self._expires_at = self._current_until = -inf
+        self._expires_at = self._read_lease_expires_at = -inf
         for node in self._peers:
             self._send_frame(node, FrameType.RELEASE, 0, 0)
 
@@ -192,7 +192,7 @@ class TopologyLease:
             now + LEASE_S if v == self._me else max(self._grants.get(v, -inf), self._read_grants.get(v, -inf))
             for v in self.voters
         )
-        self._current_until = max(self._current_until, read_expiries[-self._quorum])
+        self._read_lease_expires_at = max(self._read_lease_expires_at, read_expiries[-self._quorum])
         # An entry that was undecided during the lapse may still commit. Clients must not see the state before it.
         if self._expires_at <= now and self._decided_at < self._expires_at:
             return
@@ -219,8 +219,14 @@ class TopologyLease:
             self._renew_at = now + RENEW_INTERVAL_S
             for node in self._peers:
                 self._renew(node, now)
-            if self._is_active and self._barrier is None and self._last_addition > self._completed_index:
-                self._start_barrier([])  # In the background, so that ``await_additions`` rarely has to wait.
+            if (
+                self._is_active
+                and self._barrier is None
+                and self._last_route_addition_index > self._completed_index
+            ):
+                self._start_barrier(
+                    []
+                )  # In the background, so that ``await_route_additions`` rarely has to wait.
         self._update_expiry(now)
         # A peer that has skipped the command with a snapshot reports only when asked.
         if self._barrier is not None and not self._barrier.is_requested:
@@ -254,7 +260,7 @@ class TopologyLease:
         """Record that the metadata entry at ``index`` is being applied. Call ``applied`` after the last entry."""
         self._applied = index
 
-    def note_submitter(self, node: int) -> None:
+    def record_submitter(self, node: int) -> None:
         """Record that the entry being applied is a command of ``node``, which will start a barrier for it."""
         self._submitters.add(node)
 
@@ -309,7 +315,7 @@ class TopologyLease:
         elif kind in (FrameType.GRANT, FrameType.READ_GRANT):
             self._on_grant(node, kind, index, number / _MICROSECONDS + LEASE_S, now)
         else:
-            self._issued.pop(node, None)
+            self._issued_grants.pop(node, None)
             self.released.add(node)
 
     def _send_frame(self, node: int, kind: FrameType, number: int, index: int, trailer: bytes = b"") -> None:
@@ -323,9 +329,9 @@ class TopologyLease:
             return
         is_decided = now < self._decided_at + MAX_UNDECIDED_S
         # A peer that has not applied the previous grant's index cannot use another one, which would delay barriers.
-        previous_index, _ = self._issued.get(node, (0, -inf))
+        previous_index, _ = self._issued_grants.get(node, (0, -inf))
         if applied >= previous_index:
-            self._issued[node] = self._applied, now + LEASE_S * DRIFT_FACTOR
+            self._issued_grants[node] = self._applied, now + LEASE_S * DRIFT_FACTOR
             kind = FrameType.GRANT if is_decided else FrameType.READ_GRANT
             self._send_frame(node, kind, sent_at, self._applied)
 
@@ -340,16 +346,16 @@ class TopologyLease:
     def _outstanding_grants(self, now: float) -> dict[int, float]:
         """Return the expiry times of the unexpired leases that this node has granted, by node ID."""
         expiries = {
-            node: max(self._issued.get(node, (0, -inf))[1], self._unknown_grants_expire_at)
+            node: max(self._issued_grants.get(node, (0, -inf))[1], self._unknown_grants_expire_at)
             for node in self._members()
         }
         return {node: expiry for node, expiry in expiries.items() if expiry > now}
 
     # -- Barriers -------------------------------------------------------------------------------------
 
-    def note_addition(self) -> None:
+    def record_route_addition(self) -> None:
         """Record that the entry being applied may add a routing destination, such as a queue or a binding."""
-        self._last_addition = self._applied
+        self._last_route_addition_index = self._applied
 
     def await_barrier(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:
         """Call ``done``, possibly at once, when every node with a lease has applied all that this node has.
@@ -359,12 +365,12 @@ class TopologyLease:
         """
         self._await_index(self._applied, done, expects_reports=is_own_command)
 
-    def await_additions(self, done: Callable[[], None]) -> None:
+    def await_route_additions(self, done: Callable[[], None]) -> None:
         """Call ``done`` when every node with a lease knows the most recently added queue or binding.
 
         Use this before reporting that a queue or binding already exists: its creator may still be waiting.
         """
-        self._await_index(self._last_addition, done)
+        self._await_index(self._last_route_addition_index, done)
 
     def _await_index(self, index: int, done: Callable[[], None], *, expects_reports: bool = False) -> None:
         if index <= self._completed_index:
@@ -374,7 +380,7 @@ class TopologyLease:
         elif index <= self._barrier.index:
             self._barrier.waiters.append(done)
         else:
-            self._next_waiters.append(done)
+            self._next_barrier_waiters.append(done)
 
     def _start_barrier(self, waiters: list[Callable[[], None]], *, expects_reports: bool = False) -> None:
         now = self._clock()
@@ -416,8 +422,8 @@ class TopologyLease:
         if barrier is None or not self._is_barrier_complete(barrier, now):
             return
         self._barrier, self._completed_index = None, barrier.index
-        if self._next_waiters:
-            waiters, self._next_waiters = self._next_waiters, []
+        if self._next_barrier_waiters:
+            waiters, self._next_barrier_waiters = self._next_barrier_waiters, []
             self._start_barrier(waiters)
         for done in barrier.waiters:
             done()

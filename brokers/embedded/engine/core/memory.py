@@ -19,7 +19,7 @@ GROW_BELOW_FRACTION: Final = 0.7
 MIN_CACHE_SCALE: Final = 1 / 16
 """Caches are emptied instead of being halved below this fraction of their size."""
 
-Clear = Callable[[], None]
+ClearCallback = Callable[[], None]
 
 
 class MemoryBudget:
@@ -70,17 +70,17 @@ class CachePool:
 
     def __init__(self, full_bytes: int) -> None:
         self._full_bytes = self._limit_bytes = full_bytes
-        self._sizes: OrderedDict[Clear, int] = OrderedDict()
+        self._sizes: OrderedDict[ClearCallback, int] = OrderedDict()
         self.used_bytes = 0
 
-    def account(self, clear: Clear, size_bytes: int) -> None:
+    def account(self, clear: ClearCallback, size_bytes: int) -> None:
         """Record the new size of a cache. Only others are cleared, because its owner is about to use it."""
         self.used_bytes += size_bytes - self._sizes.pop(clear, 0)
         if self.used_bytes > self._limit_bytes:
             self._evict()
         self._sizes[clear] = size_bytes
 
-    def release(self, clear: Clear) -> None:
+    def release(self, clear: ClearCallback) -> None:
         """Remove a cache that is empty or no longer used."""
         self.used_bytes -= self._sizes.pop(clear, 0)
 

@@ -14,7 +14,7 @@ from brokers.embedded.engine.control.protocol import Params
 from brokers.embedded.engine.control.rows import ClientAction, Row, row_of
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_VHOST
-from brokers.embedded.engine.node.cluster.rpc import Calls
+from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 
 MAX_NAME_CHARS: Final = 255
@@ -28,7 +28,7 @@ class RecordedCalls:
     Calls between nodes do not pass through this class, so a forwarded call is recorded once.
     """
 
-    def __init__(self, metadata: Metadata, calls: Calls, activity: ClientActivity) -> None:
+    def __init__(self, metadata: Metadata, calls: RpcDispatcher, activity: ClientActivity) -> None:
         self._metadata = metadata
         self._calls = calls
         self._activity = activity

@@ -16,7 +16,12 @@ from brokers.embedded.engine.core.amqp.connection import ConnectionState
 from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.management.clients import ClientRows, Meter, channel_row, connection_row
+from brokers.embedded.engine.management.clients import (
+    ClientRows,
+    ConnectionRates,
+    channel_row,
+    connection_row,
+)
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -94,7 +99,7 @@ class ClientDetailsApi(ManagementApi):
             ):
                 yield socket
 
-    def _connection_row(self, socket: AmqpSocket, meter: Meter) -> Row:
+    def _connection_row(self, socket: AmqpSocket, meter: ConnectionRates) -> Row:
         connection = socket.connection
         return {
             **to_builtins(connection_row(self._local.me.name, socket, meter)),
@@ -106,7 +111,7 @@ class ClientDetailsApi(ManagementApi):
             "unsent_bytes": socket.unsent_bytes,
         }
 
-    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: Meter) -> Row:
+    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: ConnectionRates) -> Row:
         tx = channel.tx
         return {
             **to_builtins(channel_row(self._local.me.name, socket, channel, meter)),

@@ -49,7 +49,7 @@ _MAX_PROPERTY_LENGTH = 200
 """Client properties are truncated to this many characters."""
 
 
-class Meter:
+class ConnectionRates:
     """The per-second rates of one connection and of each of its channels and consumers."""
 
     __slots__ = ("at", "parts", "rates")
@@ -94,7 +94,7 @@ class ClientRows(Component):
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         super().__init__(cluster, messaging)
         self._traffic = self._broker.traffic
-        self._meters: WeakKeyDictionary[Connection, Meter] = WeakKeyDictionary()
+        self._meters: WeakKeyDictionary[Connection, ConnectionRates] = WeakKeyDictionary()
         self._last_request_at = 0.0
 
     async def connections(self, query: Query) -> list[rows.Connection]:
@@ -102,7 +102,7 @@ class ClientRows(Component):
         groups = self._matching_groups(query) if query.queue else None
         return [
             connection_row(self._local.me.name, socket, meter)
-            async for socket, meter in self._measured(query)
+            async for socket, meter in self._clients_with_rates(query)
             if groups is None
             or any(not groups.isdisjoint(flow.queues) for flow in self._traffic.flows_of(socket.connection))
         ]
@@ -110,7 +110,7 @@ class ClientRows(Component):
     async def channels(self, query: Query) -> list[rows.Channel]:
         return [
             channel_row(self._local.me.name, socket, channel, meter)
-            async for socket, meter in self._measured(query)
+            async for socket, meter in self._clients_with_rates(query)
             for channel in list(socket.connection.channels.values())
         ]
 
@@ -119,7 +119,7 @@ class ClientRows(Component):
         groups = self._matching_groups(query) if query.queue else None
         return [
             self._consumer_row(socket, consumer, meter, active)
-            async for socket, meter in self._measured(query, groups)
+            async for socket, meter in self._clients_with_rates(query, groups)
             for consumer in _consumers(socket.connection, groups)
         ]
 
@@ -141,10 +141,12 @@ class ClientRows(Component):
             if query.vhost in ("", vhost.name) and query.queue in vhost.queues
         )
 
-    def _measured(self, query: Query, groups: QueueGroups = None) -> AsyncIterator[tuple[AmqpSocket, Meter]]:
+    def _clients_with_rates(
+        self, query: Query, groups: QueueGroups = None
+    ) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         return self.measure(lambda: self._clients(query, groups))
 
-    async def measure(self, sockets: SocketSelector) -> AsyncIterator[tuple[AmqpSocket, Meter]]:
+    async def measure(self, sockets: SocketSelector) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         """Yield the selected connections with up-to-date rates."""
         interval_s = MIN_SAMPLE_INTERVAL_S
         if self._scheduler.now() - self._last_request_at > SAMPLE_MAX_AGE_S:
@@ -159,12 +161,12 @@ class ClientRows(Component):
 
     async def _sampled(
         self, sockets: SocketSelector, interval_s: float
-    ) -> AsyncIterator[tuple[AmqpSocket, Meter]]:
+    ) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         for visited, socket in enumerate(sockets(), 1):
             meter = self._meters.get(socket.connection)
             now = self._scheduler.now()
             if meter is None:
-                meter = self._meters[socket.connection] = Meter(socket.connection, now)
+                meter = self._meters[socket.connection] = ConnectionRates(socket.connection, now)
             elif now - meter.at >= interval_s:
                 meter.sample(socket.connection, now)
             yield socket, meter
@@ -186,7 +188,7 @@ class ClientRows(Component):
                 yield socket
 
     def _consumer_row(
-        self, socket: AmqpSocket, consumer: Consumer, meter: Meter, active: ActiveConsumers
+        self, socket: AmqpSocket, consumer: Consumer, meter: ConnectionRates, active: ActiveConsumers
     ) -> rows.Consumer:
         channel = consumer.channel
         connection = channel.connection
@@ -194,7 +196,7 @@ class ClientRows(Component):
         info = self._metadata.state.by_group.get(group)
         is_active = active.get(group) in (None, (self._local.me.id, consumer.handle))
         delivered, acked = meter.rates_of((channel.number, consumer.tag), 2)
-        now = self._scheduler.awake()
+        now = self._scheduler.running_time()
         busy = round(max(0.0, now - consumer.busy_since), 1) if consumer.unsettled else None
         settled = consumer.last_settled
         return rows.Consumer(
@@ -240,7 +242,7 @@ def _common_fields(node_name: str, connection: Connection) -> Row:
     }
 
 
-def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> rows.Connection:
+def connection_row(node_name: str, socket: AmqpSocket, meter: ConnectionRates) -> rows.Connection:
     connection = socket.connection
     client = connection.client_properties
     channels = list(connection.channels.values())
@@ -270,7 +272,7 @@ def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> rows.Con
     )
 
 
-def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Meter) -> rows.Channel:
+def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: ConnectionRates) -> rows.Channel:
     published, delivered, acked = meter.rates_of(channel.number, 3)
     return rows.Channel(
         connection=socket.id,
@@ -329,7 +331,7 @@ class ClientsApi(ManagementApi):
         return await self._list_cluster_wide("channels", command)
 
     async def do_list_consumers(self, command: api.ListConsumers) -> Listing[rows.Consumer]:
-        return await self._list_cluster_wide("consumers", command, await self._active())
+        return await self._list_cluster_wide("consumers", command, await self._active_consumers())
 
     async def _list_cluster_wide(
         self,
@@ -371,7 +373,7 @@ class ClientsApi(ManagementApi):
             if (queue_settings := settings(info.group)) is not None
         )
 
-    async def _active(self) -> list[api.ActiveConsumer]:
+    async def _active_consumers(self) -> list[api.ActiveConsumer]:
         if not self._has_single_active_consumer_queue():
             return []
         answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
@@ -388,7 +390,7 @@ class ClientsApi(ManagementApi):
         if owner != self._local.me.id:
             return await self._calls.call_node(owner, command)
         query = Query(connection=connection_id)
-        active = _by_group(await self._active())
+        active = _by_group(await self._active_consumers())
         connections = await self._rows.connections(query)
         if not connections:
             raise _connection_not_found(connection_id)

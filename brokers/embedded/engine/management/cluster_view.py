@@ -108,8 +108,8 @@ class ClusterRows(Component):
         self._compare_timer: asyncio.TimerHandle | None = None
         self._quick_refresh_timer: asyncio.TimerHandle | None = None
         self._quick_refreshed_at = 0.0
-        self._passes = 0
-        self._live: set[int] = set()
+        self._comparison_count = 0
+        self._live_nodes: set[int] = set()
         """The reachable nodes at the time of the last comparison of all queues."""
         self._metadata_status: api.MetadataStatus = {}
         self._changed = asyncio.Event()
@@ -247,10 +247,10 @@ class ClusterRows(Component):
 
     def _compare(self, required: Collection[int]) -> None:
         self.version += 1
-        self._passes += 1
+        self._comparison_count += 1
         live = set(self._directory.live_nodes())
-        nodes = {n: self._with_joining(n, self._node_row(n, n in live)) for n in self._known_nodes()}
-        has_changed = bool(self._put_all(self._nodes, nodes))
+        nodes = {n: self._add_join_status(n, self._node_row(n, n in live)) for n in self._known_nodes()}
+        has_changed = bool(self._store_changed_rows(self._nodes, nodes))
         for gone in [node for node in self._nodes if node not in nodes]:
             _, row = self._nodes.pop(gone)
             self._removed_nodes.append((self.version, row["name"]))
@@ -277,11 +277,11 @@ class ClusterRows(Component):
         dirty = self._dirty_groups
         dirty |= queues.changed_groups | queues.fences.groups
         queues.changed_groups.clear()
-        if live != self._live:
-            self._live = live
+        if live != self._live_nodes:
+            self._live_nodes = live
             dirty.update(by_group, self._listed_queues)
         else:
-            slot = self._passes % FULL_SCAN_PASSES
+            slot = self._comparison_count % FULL_SCAN_PASSES
             dirty.update(group for group in by_group if group % FULL_SCAN_PASSES == slot)
             # A leader can report a queue that this node never learns of, if a snapshot skips its whole lifetime.
             dirty.update(group for group in self._reported if group % FULL_SCAN_PASSES == slot)
@@ -306,7 +306,7 @@ class ClusterRows(Component):
                     self._removed.append((self.version, [row["vhost"], row["name"]]))
                     has_removed = True
         del self._removed[:-10_000]
-        changed = self._put_all(self._listed_queues, self._rows_of(groups, live))
+        changed = self._store_changed_rows(self._listed_queues, self._rows_of(groups, live))
         for group in changed:
             self._changed_at.pop(group, None)
             self._changed_at[group] = self.version
@@ -330,7 +330,7 @@ class ClusterRows(Component):
             if (info := by_group.get(group)) is not None and info.type != DELAY_QUEUE
         }
 
-    def _put_all(self, table: dict[int, tuple[int, Row]], rows: dict[int, Row]) -> list[int]:
+    def _store_changed_rows(self, table: dict[int, tuple[int, Row]], rows: dict[int, Row]) -> list[int]:
         """Store the ``rows`` that differ from those in ``table``, and return their keys."""
         changed = []
         for key, row in rows.items():
@@ -360,7 +360,7 @@ class ClusterRows(Component):
         )
         return asdict(row) | location
 
-    def _with_joining(self, node: int, row: Row) -> Row:
+    def _add_join_status(self, node: int, row: Row) -> Row:
         now = self._scheduler.now()
         if self._nodes and node not in self._nodes:
             self._joining[node] = now + JOIN_TIMEOUT_S
@@ -494,12 +494,13 @@ class ClusterRows(Component):
             change: Row = {
                 "nodes": [row for version, row in self._nodes.values() if version > before],
                 "queues": [
-                    self._listed_queues[group][1] for group, _ in _newer(self._changed_at.items(), before, 1)
+                    self._listed_queues[group][1]
+                    for group, _ in _entries_after(self._changed_at.items(), before, 1)
                 ],
                 "sequence": sent_version,
                 "metadata": self._metadata_status,
             }
-            removed = [key for _, key in _newer(self._removed, before, 0)]
+            removed = [key for _, key in _entries_after(self._removed, before, 0)]
             gone = [name for version, name in self._removed_nodes if version > before]
             if removed or gone:
                 change["removed"] = {"queues": removed, "nodes": gone}
@@ -509,6 +510,6 @@ class ClusterRows(Component):
                 await changed.wait()
 
 
-def _newer(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:
+def _entries_after(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:
     """Return the entries after ``version``. They must be ordered by their version, which is at ``index``."""
     return list(takewhile(lambda entry: entry[index] > version, reversed(entries)))[::-1]

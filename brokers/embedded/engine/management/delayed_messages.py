@@ -17,7 +17,7 @@ from brokers.embedded.engine.management.redrive import (
     collect_batch,
 )
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
-from brokers.embedded.engine.node.queues.delays import Delays, Releaser
+from brokers.embedded.engine.node.queues.delays import DelayReleaser, Delays
 
 
 class DelayedApi(ManagementApi):
@@ -60,7 +60,7 @@ class DelayedApi(ManagementApi):
         done = len(positions) - remaining
         return {"next": next_position, "done": done, "left": len(messages) - done}
 
-    def _releaser(self, info: QueueInfo) -> Releaser:
+    def _releaser(self, info: QueueInfo) -> DelayReleaser:
         releaser = self._delays.releaser(info.group)
         if releaser is None:
             raise no_quorum(f"{info.name!r} has a new leader; try again shortly")

@@ -18,10 +18,10 @@ from brokers.embedded.engine.control.traffic_rows import (
     exchange_statistics,
 )
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.embedded.engine.core.routing.traffic import SAMPLE_INTERVAL_S, ClosedConnections, Flow
+from brokers.embedded.engine.core.routing.traffic import SAMPLE_INTERVAL_S, ClosedConnections, PublishFlow
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.clients import connection_name
-from brokers.embedded.engine.node.cluster.rpc import Calls
+from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -43,7 +43,7 @@ class ClusterTraffic:
         self.silent = silent
 
     @classmethod
-    async def collect(cls, calls: Calls, keys: Sequence[ExchangeKey] | None) -> ClusterTraffic:
+    async def collect(cls, calls: RpcDispatcher, keys: Sequence[ExchangeKey] | None) -> ClusterTraffic:
         """Ask all nodes for the statistics of the exchanges ``keys``, or of all exchanges."""
         selected = None if keys is None or len(keys) > MAX_PAGE_SIZE else keys
         answers, silent = await calls.call_all(api.ExchangeTrafficHere(selected))
@@ -117,7 +117,7 @@ class TrafficApi(ManagementApi):
         return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": is_incomplete, "silent": []}
 
     def _publisher_row(
-        self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[Flow]
+        self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[PublishFlow]
     ) -> Publisher:
         if isinstance(publisher, ClosedConnections):
             connection_id, peer, name = "", publisher.host, ""

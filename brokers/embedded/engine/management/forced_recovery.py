@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.embedded.engine.core.raft.types import ChangeRefused, Membership
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.node.cluster.rpc import report_time
+from brokers.embedded.engine.node.cluster.rpc import parse_report_time
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.storage.errors import DamagedRecord
 
@@ -127,7 +127,7 @@ class ForcedRecoveryApi(ManagementApi):
             raise conflict(
                 f"{self._directory.node_name(min(running))} is running, so it cannot be declared lost"
             )
-        await asyncio.to_thread(self._save_recovery, lost, report_time(report), report)
+        await asyncio.to_thread(self._save_recovery, lost, parse_report_time(report), report)
         _, lost_index = await self._logged_metadata()
         if lost_index is not None:
             # The recovery restarts the node, which then has only the entries before this one.

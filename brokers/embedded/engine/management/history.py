@@ -281,7 +281,7 @@ class HistoryApi(ManagementApi):
         return max(oldest_position(state), min(first, state.next_position))
 
     async def do_message(self, command: api.ReadMessage, queue: LeaderQueue) -> Message:
-        position = _retained(command.position, queue)
+        position = _require_retained(command.position, queue)
         max_body_bytes = min(command.max_bytes, MAX_BODY_CHUNK_BYTES)
         rows, complete = await self._rows(queue.replica, [position], max_body_bytes)
         if rows:
@@ -289,7 +289,7 @@ class HistoryApi(ManagementApi):
         raise _no_longer_retained(position)
 
     async def do_body(self, command: api.ReadBody, queue: LeaderQueue) -> api.BodyChunk:
-        position = _retained(command.position, queue)
+        position = _require_retained(command.position, queue)
         first = command.offset
         max_bytes = min(command.max_bytes or MAX_BODY_CHUNK_BYTES, MAX_BODY_CHUNK_BYTES)
         async for messages in HistoryScan(queue.replica, position, position + 1, HistoryFilter()).entries():
@@ -445,7 +445,7 @@ def _next_chunk(chunk: int, since: float) -> tuple[int, float]:
     ), now
 
 
-def _retained(position: int, queue: LeaderQueue) -> int:
+def _require_retained(position: int, queue: LeaderQueue) -> int:
     """Return ``position``. Raise ControlError ``not-found`` if that message is not retained."""
     state = queue.replica.state
     if position >= state.next_position or not any(state.readable(position, position + 1)):

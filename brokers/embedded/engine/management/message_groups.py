@@ -22,7 +22,7 @@ MAX_NAME_CHARACTERS: Final = 200
 TIME_LIMIT_S: Final = 1.0
 
 
-class GroupCensus:
+class MessageGroupCounter:
     """Counts a queue's messages by group, from the oldest on. It reads only the index, and not the log."""
 
     def __init__(self, state: QueueState, index: GroupIndex) -> None:
@@ -68,18 +68,18 @@ class MessageGroupsApi(ManagementApi):
         index = state.groups
         if index is None:
             return MessageGroups()
-        census, pacer, deadline = GroupCensus(state, index), Pacer(), monotonic() + TIME_LIMIT_S
+        counter, pacer, deadline = MessageGroupCounter(state, index), Pacer(), monotonic() + TIME_LIMIT_S
 
         async def pace() -> None:
             await pacer.pace()
             if queue.replica.leader is not queue.leader or state.groups is not index:
                 raise unavailable("the queue's leader or group header has changed; try again")
 
-        for _ in census.steps():
+        for _ in counter.steps():
             await pace()
             if monotonic() > deadline:
                 break
-        sizes, heads = census.sizes, census.heads
+        sizes, heads = counter.sizes, counter.heads
         examined, ungrouped = sizes.total(), sizes.pop(NO_GROUP, 0)
         blocked = []
         for key, head in heads.items():
@@ -97,7 +97,7 @@ class MessageGroupsApi(ManagementApi):
         return MessageGroups(
             index.header,
             examined,
-            census.is_complete,
+            counter.is_complete,
             ungrouped,
             largest=tuple(rows[key] for key in largest if key in rows),
             blocked=tuple(rows[key] for key in blocked if key in rows),

@@ -71,7 +71,7 @@ class UsageMeter(Component):
         replicas = list(self._queues.replicas.values())
         parts = {
             "log": stats.cached_bytes + stats.queued_bytes,
-            "publishes": self._queues.load.bytes,
+            "publishes": self._queues.publish_backlog.bytes,
             "unfinished": self._broker.memory.used,
             "outgoing": sum(socket.unsent_bytes for socket in self._sockets.by_connection.values()),
             "transient": sum(
@@ -97,7 +97,7 @@ class UsageMeter(Component):
             syncs=stats.syncs,
             leaders=sum(replica.leader is not None for replica in replicas),
             replicas=len(replicas),
-            uncommitted=self._queues.load.bytes,
+            uncommitted=self._queues.publish_backlog.bytes,
             peers={
                 other.name: round(now - self._directory.last_contact(other.id), 2)
                 if other.id in self._peers.links

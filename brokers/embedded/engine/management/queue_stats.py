@@ -36,7 +36,7 @@ from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.gate_stats import gate_row
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.counters import RATE_HOLD_S, QueueCounts, Rates, queue_counts
-from brokers.embedded.engine.node.queues.fences import Guard
+from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueReplica
 
 MAX_LOG_SAMPLES = 256
@@ -153,7 +153,7 @@ class QueueRows(Component):
         """
         self._failed: set[int] = set()
         """The queues whose row could not be built. The error is logged only once."""
-        self._passes = 0
+        self._refresh_count = 0
         self._live: list[int] = []
         self.has_backlog = False
         """True if the last refresh could not handle all queues that were due."""
@@ -167,17 +167,19 @@ class QueueRows(Component):
 
         Return the statistics that changed, and the Raft group IDs of the queues that this node no longer leads.
         """
-        self._passes += 1
+        self._refresh_count += 1
         dirty = self._queues.stale_stats
         live = self._directory.live_nodes()
         if live != self._live:
             self._live = live
             dirty.update(self._stats)
-        slot = self._passes % IDLE_REFRESH_PASSES
+        slot = self._refresh_count % IDLE_REFRESH_PASSES
         idle = (group for group in self._stats if group % IDLE_REFRESH_PASSES == slot)
         now = self._scheduler.now()
         expired = (group for group, when in self._refresh_at.items() if when <= now)
-        due = self._due({*dirty, *expired, *idle, *self._queues.fences.groups}, MIN_REFRESH_INTERVAL_S)
+        due = self._due_for_refresh(
+            {*dirty, *expired, *idle, *self._queues.fences.groups}, MIN_REFRESH_INTERVAL_S
+        )
         due.sort(key=self._refreshed_at)
         self.has_backlog = len(due) > MAX_ROWS_PER_PASS
         batch = {*required, *due[:MAX_ROWS_PER_PASS]}
@@ -186,7 +188,9 @@ class QueueRows(Component):
 
     def refresh_recent(self) -> tuple[list[Row], list[int]]:
         """Rebuild the statistics of a few queues that have just changed. The result is like that of ``refresh``."""
-        batch = self._due(self._queues.stale_stats, MIN_QUICK_REFRESH_INTERVAL_S)[:MAX_ROWS_PER_QUICK_PASS]
+        batch = self._due_for_refresh(self._queues.stale_stats, MIN_QUICK_REFRESH_INTERVAL_S)[
+            :MAX_ROWS_PER_QUICK_PASS
+        ]
         self._queues.stale_stats.difference_update(batch)
         return self._build_rows(batch)
 
@@ -211,7 +215,7 @@ class QueueRows(Component):
         )
         return {"policy": policy, "operator_policy": operator_policy, "declaration": declaration}
 
-    def _due(self, groups: Iterable[int], min_interval_s: float) -> list[int]:
+    def _due_for_refresh(self, groups: Iterable[int], min_interval_s: float) -> list[int]:
         """Return the queues among ``groups`` whose statistics are at least ``min_interval_s`` old."""
         all_stats, before = self._stats, self._scheduler.now() - min_interval_s
         return [group for group in groups if (stats := all_stats.get(group)) is None or stats.at <= before]
@@ -241,7 +245,7 @@ class QueueRows(Component):
                 stats = self._stats[group] = _QueueStats(leader, replica, now)
             before = stats.row
             self._refresh_at[group] = now
-            with Guard(group, self._on_fault):
+            with QueueFaultGuard(group, self._on_fault):
                 valid_until = self._build_row(stats, info, replica, leader, now)
                 if valid_until is None:
                     del self._refresh_at[group]

@@ -48,7 +48,7 @@ from brokers.embedded.engine.management.history import (
     position_at,
 )
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
-from brokers.embedded.engine.node.cluster.rpc import Calls, check_exists
+from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher, check_exists
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
@@ -58,7 +58,7 @@ LEASE_RENEW_INTERVAL_S: Final = 10.0
 MAX_LEASES_PER_QUEUE: Final = 100
 
 
-async def hold_retention(calls: Calls, info: QueueInfo, owner: str, first: int, seconds: int) -> None:
+async def hold_retention(calls: RpcDispatcher, info: QueueInfo, owner: str, first: int, seconds: int) -> None:
     """Make all replicas retain the messages from ``first`` on for ``seconds``. 0 releases the lease."""
     _, unresponsive = await calls.call_all(api.HoldReplay(info.group, owner, first, seconds))
     if unresponsive:

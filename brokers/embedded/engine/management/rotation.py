@@ -29,7 +29,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.credentials import Credential, Rotation, fingerprint
 from brokers.embedded.engine.files import locked, remove_durably, write_atomically
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.node.cluster.rpc import report_time
+from brokers.embedded.engine.node.cluster.rpc import parse_report_time
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ RECONNECT_TIMEOUT_S: Final = 5.0
 """The grace period of connections with an old credential."""
 POLL_INTERVAL_S: Final = 0.05
 
-_VALUE: Final = re.compile(f"[0-9a-f]{{{2 * SECRET_BYTES}}}")
+_SECRET_PATTERN: Final = re.compile(f"[0-9a-f]{{{2 * SECRET_BYTES}}}")
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class RotationApi(ManagementApi):
         credential, rotation_id = self._check(command), command.id
         is_key = credential is Credential.CERTIFICATES
         value = "" if is_key else command.value
-        if not is_key and not _VALUE.fullmatch(value):
+        if not is_key and not _SECRET_PATTERN.fullmatch(value):
             raise bad_params(f"'value' must be {SECRET_BYTES} bytes in hexadecimal")
 
         def begin(config: ClusterConfig) -> None:
@@ -195,7 +195,7 @@ class RotationApi(ManagementApi):
 
     async def do_rotation_note(self, command: api.RotationNote) -> None:
         report = dict(command.report)
-        await asyncio.to_thread(self._local.config.save_report, ROTATIONS, report_time(report), report)
+        await asyncio.to_thread(self._local.config.save_report, ROTATIONS, parse_report_time(report), report)
 
     def _check(self, command: api.RotationStep[Any]) -> Credential:
         """Return the credential. Raise ControlError unless the rotation includes every node."""

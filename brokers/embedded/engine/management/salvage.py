@@ -130,16 +130,18 @@ class SalvageApi(ManagementApi):
             if fault.group == group and not fault.is_snapshot
         }
 
-        def stand_in(index: int) -> Entry | None:
+        def placeholder(index: int) -> Entry | None:
             term, head = heads.get(index, (0, b""))
-            payload = salvage.build_stand_in(head)
+            payload = salvage.build_placeholder(head)
             return None if payload is None else Entry(group, index, term, KIND_DATA, payload)
 
         def compute() -> tuple[salvage.SalvagePlan, QueueState | None]:
             state = QueueState.load(dump) if dump is not None else self._load_snapshot(group)
             indexes = (index for span in log.index_ranges(group) for index in span)
             read = partial(self._read, group)
-            return salvage.plan_salvage(state, indexes, read, stand_in, is_log_trusted=is_log_trusted), state
+            return salvage.plan_salvage(
+                state, indexes, read, placeholder, is_log_trusted=is_log_trusted
+            ), state
 
         return await asyncio.to_thread(compute)
 
@@ -191,7 +193,7 @@ class SalvageApi(ManagementApi):
             result = self._result(group, plan)
             state = QueueState.from_arguments(info.arguments)
             # If the old positions are unknown, the time in microseconds is beyond all of them.
-            salvage.continue_at(
+            salvage.set_start_position(
                 state, old.next_position if old and plan.is_exact else self._queues.clock() * 1000
             )
             if old is not None:

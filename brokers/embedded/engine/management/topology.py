@@ -230,10 +230,12 @@ class TopologyApi(ManagementApi):
             if dead_letter is not None:
                 route = dead_letter.exchange, dead_letter.routing_key
                 dead_letter_routes.append(
-                    rows.DeadLetterRoute(name, *route, _reached(dead_letter.trace), dead_letter.problem)
+                    rows.DeadLetterRoute(
+                        name, *route, _reached_queue_rows(dead_letter.trace), dead_letter.problem
+                    )
                 )
         return rows.RoutingResult(
-            _reached(result), _steps(result.steps), result.dead_ends, tuple(dead_letter_routes)
+            _reached_queue_rows(result), _steps(result.steps), result.dead_ends, tuple(dead_letter_routes)
         )
 
 
@@ -291,5 +293,5 @@ def _steps(steps: Iterable[RoutingStep]) -> tuple[rows.RoutingStep, ...]:
     return tuple(rows.RoutingStep(**fields_to_json(step)) for step in steps)
 
 
-def _reached(result: Trace) -> tuple[rows.ReachedQueue, ...]:
+def _reached_queue_rows(result: Trace) -> tuple[rows.ReachedQueue, ...]:
     return tuple(rows.ReachedQueue(queue, _steps(path)) for queue, path in result.reached.items())

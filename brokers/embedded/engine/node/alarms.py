@@ -31,7 +31,7 @@ message is freed.
 """
 DISK_RESERVE_FRACTION = 0.25
 """Fraction of the disk limit that even in-flight publishes and dead letters may not use."""
-CLEAR_FACTOR = 0.9
+HYSTERESIS_FACTOR = 0.9
 """Hysteresis: an alarm clears only when the value is on the safe side of its limit by this factor."""
 INPUT_MEMORY_FRACTION = 0.25
 """Fraction of the memory limit for partly received messages and open transactions.
@@ -97,7 +97,7 @@ class Alarms:
         self.memory_limit, self.disk_limit = queues.memory.limit_bytes, limits.disk_free_bytes
         self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
         self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)
-        self._collect_at = 0.0
+        self._next_gc_at = 0.0
         self.active: frozenset[str] = frozenset()
         """The alarms of this node."""
         self._peer_alarms: dict[int, frozenset[str]] = {}
@@ -129,7 +129,7 @@ class Alarms:
         if reason != self.blocked:
             self.blocked = reason
             _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
-        load, peers = self._queues.load, self._peers
+        load, peers = self._queues.publish_backlog, self._peers
         uncommitted = load.bytes - self._exempt_bytes()
         load.blocked = DISK in self._cluster_alarms
         self._is_throttling = (
@@ -146,11 +146,11 @@ class Alarms:
         """Raise and clear this node's alarms. Called about twice a second."""
         log = self._replication.log
         alarms = set()
-        limit = self.memory_limit * (CLEAR_FACTOR if MEMORY in self.active else 1)
+        limit = self.memory_limit * (HYSTERESIS_FACTOR if MEMORY in self.active else 1)
         memory, free = self._reclaim_memory(limit), log.free_bytes()
         if memory > limit:
             alarms.add(MEMORY)
-        limit = self.disk_limit / (CLEAR_FACTOR if DISK in self.active else 1)
+        limit = self.disk_limit / (HYSTERESIS_FACTOR if DISK in self.active else 1)
         if free < limit or log.stats().full:
             alarms.add(DISK)
         for alarm in alarms - self.active:
@@ -167,7 +167,7 @@ class Alarms:
         input_memory = self._input_memory
         largest = 0 if MEMORY in alarms else self._max_message_size + (1 << 20)
         input_memory.limit = max(int(self.memory_limit * INPUT_MEMORY_FRACTION), largest)
-        input_memory.enforce_limit(self._scheduler.awake())
+        input_memory.enforce_limit(self._scheduler.running_time())
 
     def _reclaim_memory(self, alarm_bytes: float) -> int:
         """Free memory if it is low, and return the resident size.
@@ -177,9 +177,9 @@ class Alarms:
         memory = resident_bytes()
         if not self._queues.memory.adjust(memory):
             return memory
-        if memory > alarm_bytes and self._scheduler.awake() >= self._collect_at:
+        if memory > alarm_bytes and self._scheduler.running_time() >= self._next_gc_at:
             # Closed connections leave reference cycles, and a node without traffic never collects them.
-            self._collect_at = self._scheduler.awake() + COLLECT_INTERVAL_S
+            self._next_gc_at = self._scheduler.running_time() + COLLECT_INTERVAL_S
             gc.collect()
         _trim_heap()
         return min(memory, resident_bytes())
@@ -204,8 +204,12 @@ class Alarms:
         if cluster_alarms:
             return f"low on {' & '.join(sorted(cluster_alarms))}"
         if self._lease.is_valid() or not self._local.ready.is_set():
-            self._lease_valid_at = self._scheduler.awake()
-        return NO_LEASE if self._scheduler.awake() - self._lease_valid_at >= NO_LEASE_ALARM_AFTER_S else ""
+            self._lease_valid_at = self._scheduler.running_time()
+        return (
+            NO_LEASE
+            if self._scheduler.running_time() - self._lease_valid_at >= NO_LEASE_ALARM_AFTER_S
+            else ""
+        )
 
 
 def _trim_heap() -> None:

@@ -80,7 +80,7 @@ class SteadyClock:
         """True once the time was adopted from a peer whose clock is in use."""
         self._sync_marker = sync_marker
         self._ticks = ticks
-        self._wall = wall
+        self._wall_clock = wall
         self._boot = machine_boot_id() if boot is None else boot
         self._since = ticks()
         self._slew = 0
@@ -92,9 +92,9 @@ class SteadyClock:
 
     def now(self) -> int:
         """Return the Unix time in milliseconds."""
-        return self._at(self._ticks()) // NS_PER_MS
+        return self._time_at(self._ticks()) // NS_PER_MS
 
-    def _at(self, ticks: int) -> int:
+    def _time_at(self, ticks: int) -> int:
         elapsed = ticks - self._since
         return self._base + elapsed + elapsed * self._slew // RATE_SCALE
 
@@ -117,8 +117,8 @@ class SteadyClock:
         If ``is_cluster_empty``, nothing can expire, so the clock is stepped instead.
         """
         ticks = self._ticks()
-        now = self._at(ticks)
-        target = int((self._wall() + self.peer_clocks.median_skew(peers)) * 1000) * NS_PER_MS
+        now = self._time_at(ticks)
+        target = int((self._wall_clock() + self.peer_clocks.median_skew(peers)) * 1000) * NS_PER_MS
         # Until the clock is in use, this node's metadata may be incomplete.
         if is_cluster_empty and self.in_use:
             now = target

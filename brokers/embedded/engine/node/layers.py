@@ -10,10 +10,10 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.state_machine import Metadata
     from brokers.embedded.engine.node.alarms import Alarms
     from brokers.embedded.engine.node.clocks import SteadyClock
-    from brokers.embedded.engine.node.cluster.directory import Directory
+    from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
     from brokers.embedded.engine.node.cluster.peers import Peers
     from brokers.embedded.engine.node.cluster.replication import Replication
-    from brokers.embedded.engine.node.cluster.rpc import Calls, Committer
+    from brokers.embedded.engine.node.cluster.rpc import Committer, RpcDispatcher
     from brokers.embedded.engine.node.listeners.amqp import ClientSockets, ListenerConfig
     from brokers.embedded.engine.node.listeners.broker import NodeBroker
     from brokers.embedded.engine.node.local_node import LocalNode
@@ -31,9 +31,9 @@ class ClusterLayer:
     metadata: Metadata
     replication: Replication
     peers: Peers
-    directory: Directory
+    directory: ClusterDirectory
     lease: TopologyLease
-    calls: Calls
+    calls: RpcDispatcher
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,7 @@ class Scheduler:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, turn: Callable[[], None]) -> None:
         self.loop = loop
-        self.awake = RunningTime(loop.time())
+        self.running_time = RunningTime(loop.time())
         self.failed: asyncio.Future[Exception] = loop.create_future()
         """Resolves with the first fatal error."""
         self.is_scheduled = False
@@ -114,7 +114,7 @@ class Scheduler:
 
     def tick(self, now: float) -> None:
         """Run the work of one tick at the loop time ``now``."""
-        self.awake.tick(now)
+        self.running_time.tick(now)
         for phase, callbacks in self._tick_work.items():
             if phase is Phase.SLOW_CHECKS:
                 if now - self._last_slow_check_at < SLOW_CHECK_INTERVAL_S:
@@ -153,7 +153,7 @@ class RecurringCheck(Generic[Item]):
         interval_s: float,
         max_cost_per_tick: int,
     ) -> None:
-        self._awake = scheduler.awake
+        self._running_time = scheduler.running_time
         self._check = check
         self._interval_s = interval_s
         self._max_cost_per_tick = max_cost_per_tick
@@ -163,14 +163,14 @@ class RecurringCheck(Generic[Item]):
 
     def add(self, item: Item) -> None:
         """Set the deadline of ``item`` to one interval from now."""
-        self._deadlines[item] = self._awake() + self._interval_s
+        self._deadlines[item] = self._running_time() + self._interval_s
         self._deadlines.move_to_end(item)
 
     def discard(self, item: Item) -> None:
         self._deadlines.pop(item, None)
 
     def _run_due(self) -> None:
-        now, cost = self._awake(), 0
+        now, cost = self._running_time(), 0
         while self._deadlines and cost < self._max_cost_per_tick:
             item = next(iter(self._deadlines))
             if self._deadlines[item] > now:

@@ -82,7 +82,7 @@ class Compactor:
 
     def _is_intact(self, segment: Segment) -> bool:
         """Return whether the segment has no known damage. The disk scan compacts a suspect one after its repair."""
-        return not segment.is_lossy and segment.number not in self._catalog.suspects
+        return not segment.has_unidentified_loss and segment.number not in self._catalog.suspects
 
     def _live_bytes(self, segment: Segment) -> int:
         """Return the number of bytes that compacting the segment would retain."""
@@ -165,13 +165,15 @@ class Compactor:
             if sorted(between) != numbers or self._writer.active_segment_number in numbers:
                 return 0
             segments = [catalog.segments[number] for number in numbers]
-            if any(segment.is_lossy for segment in segments):  # a clean copy would hide the data loss
+            if any(
+                segment.has_unidentified_loss for segment in segments
+            ):  # a clean copy would hide the data loss
                 return 0
             for number in numbers:
                 catalog.open_segments.drop(number)  # Reopening verifies the index file.
             sources = [(segment, catalog.open_segments.get(segment)) for segment in segments]
             # opening may rebuild an index and detect corruption
-            if any(segment.is_lossy for segment in segments):
+            if any(segment.has_unidentified_loss for segment in segments):
                 return 0
         released = segments[-1].release_count
         freed_bytes = SegmentRewriter(self._folder, catalog, self._writer, self._disk, sources).run()

@@ -15,7 +15,7 @@ from brokers.embedded.engine.storage import copies
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.batch import control_record, frame_batch
 from brokers.embedded.engine.storage.disk import DISK_FULL_ERRNOS, Disk
-from brokers.embedded.engine.storage.reserve import Reserve
+from brokers.embedded.engine.storage.reserve import ReserveFile
 from brokers.embedded.engine.storage.segment import SUSPECT_SUFFIX, Segment, log_path, sidecar_path
 from brokers.embedded.engine.storage.sidecar import pack_sidecar
 from brokers.embedded.engine.storage.table import SegmentTable
@@ -56,7 +56,7 @@ def write_sidecar(disk: Disk, folder: Path, segment: Segment, table: SegmentTabl
 
 
 def create_segment(
-    disk: Disk, folder: Path, number: int, existing: Iterable[int], reserve: Reserve
+    disk: Disk, folder: Path, number: int, existing: Iterable[int], reserve: ReserveFile
 ) -> Segment:
     """Create the next log segment from the preallocated file (``reserve``), and sync the file and the directory.
 
@@ -113,7 +113,7 @@ def clear_tail(disk: Disk, fd: int, path: Path, size: int) -> None:
 
 
 def remove_segments(
-    disk: Disk, folder: Path, numbers: Iterable[int], reserve: Reserve, in_use: Collection[int] = ()
+    disk: Disk, folder: Path, numbers: Iterable[int], reserve: ReserveFile, in_use: Collection[int] = ()
 ) -> None:
     """Delete log segments and their index files, then sync the directory.
 

@@ -25,7 +25,7 @@ from brokers.embedded.engine.storage.reading import read_entries, read_snapshot
 from brokers.embedded.engine.storage.reclaim import Reclaimer
 from brokers.embedded.engine.storage.recovery import build_image, recover, restore_essential_records
 from brokers.embedded.engine.storage.repair import Repairer
-from brokers.embedded.engine.storage.reserve import Reserve
+from brokers.embedded.engine.storage.reserve import ReserveFile
 from brokers.embedded.engine.storage.search import search_entries
 from brokers.embedded.engine.storage.segment import Segment
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
@@ -105,7 +105,7 @@ class Log:
         settings = settings.fit_to_disk(folder)
         lock = _lock_folder(folder)
         try:
-            reserve = Reserve(folder, disk, settings.segment_bytes if settings.preallocate else 0)
+            reserve = ReserveFile(folder, disk, settings.segment_bytes if settings.preallocate else 0)
             catalog = Catalog(folder, settings)
             recovered = recover(folder, catalog, disk, reserve, synced)
             repairer = Repairer(catalog, disk)

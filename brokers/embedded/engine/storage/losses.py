@@ -29,7 +29,7 @@ class Damage(NamedTuple):
     description: str
 
 
-class Losses:
+class LostRecords:
     """The records lost to corruption that no later record has superseded. Records must be reported in log order."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class Losses:
         if summary.snapshot is not None:
             self.on_snapshot(group)
 
-    def merge(self, later: Losses) -> None:
+    def merge(self, later: LostRecords) -> None:
         """Add the records lost in a later segment. Call ``apply_summary`` for that segment first."""
         self._snapshots |= later._snapshots
         self._written_after = later._written_after | self._written_after
@@ -119,8 +119,8 @@ class Losses:
         return min(candidates, default=None)
 
 
-def supersede_losses(losses: Losses, header: fmt.Header) -> None:
-    """Forget the lost records that an intact later record supersedes. For snapshots, see ``Losses.on_snapshot``."""
+def supersede_losses(losses: LostRecords, header: fmt.Header) -> None:
+    """Forget lost records superseded by an intact later one. For snapshots, see ``LostRecords.on_snapshot``."""
     if header.type in (fmt.ENTRY, fmt.TRUNCATE):
         losses.on_truncate(header.group, header.index)
     elif header.type in (fmt.REMOVED, fmt.REPAIRED):

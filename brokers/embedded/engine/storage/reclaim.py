@@ -143,7 +143,9 @@ class Reclaimer:
     def _find_candidates(self) -> list[Segment]:
         """Return the log segments that have no live entries and little other state to rewrite, oldest first."""
         catalog = self._catalog
-        lossy_numbers = [segment.number for segment in catalog.segments.values() if segment.is_lossy]
+        lossy_numbers = [
+            segment.number for segment in catalog.segments.values() if segment.has_unidentified_loss
+        ]
         is_repair_pending = lossy_numbers and any(
             group.damaged_from is not None for group in catalog.groups.values()
         )
@@ -154,7 +156,7 @@ class Reclaimer:
             if segment.live_spans == 0
             and segment not in pinned
             and segment.number != self._writer.active_segment_number
-            and not (segment.is_lossy and is_repair_pending)
+            and not (segment.has_unidentified_loss and is_repair_pending)
             and not (segment.repaired_groups and any(number < segment.number for number in lossy_numbers))
         }
         rewrite_bytes = dict.fromkeys(candidates, 0)
@@ -179,26 +181,26 @@ class Reclaimer:
             group
             for number in to_delete
             for group in self._catalog.segments[number].truncated_groups
-            if group in self._catalog.groups and self._is_mentioned_before(number, {group}, to_delete)
+            if group in self._catalog.groups and self._is_in_earlier_segment(number, {group}, to_delete)
         }
 
     def _are_markers_obsolete(self, segment: Segment, to_delete: set[int]) -> bool:
         """Return whether no older retained segment mentions a group that ``segment`` removes or repairs."""
-        return not self._is_mentioned_before(
+        return not self._is_in_earlier_segment(
             segment.number, segment.removed_groups | segment.repaired_groups, to_delete
         )
 
-    def _is_mentioned_before(self, number: int, groups: set[int], to_delete: set[int]) -> bool:
+    def _is_in_earlier_segment(self, number: int, groups: set[int], to_delete: set[int]) -> bool:
         """Return whether a retained segment older than ``number`` mentions any of ``groups``."""
         if not groups:
             return False
         return any(
-            older.size and self._mentions(older, groups)
+            older.size and self._contains_any_group(older, groups)
             for older_number, older in self._catalog.segments.items()
             if older_number < number and older_number not in to_delete
         )
 
-    def _mentions(self, segment: Segment, groups: set[int]) -> bool:
+    def _contains_any_group(self, segment: Segment, groups: set[int]) -> bool:
         with self._catalog.lock:
             index = self._catalog.open_segments.get(segment).index
-        return any(map(index.mentions, groups))
+        return any(map(index.contains_group, groups))

@@ -38,10 +38,10 @@ from brokers.embedded.engine.storage.files import (
     write_sidecar,
 )
 from brokers.embedded.engine.storage.groups import GroupLog
-from brokers.embedded.engine.storage.losses import Damage, Losses
+from brokers.embedded.engine.storage.losses import Damage, LostRecords
 from brokers.embedded.engine.storage.reading import read_entries, read_snapshot
 from brokers.embedded.engine.storage.repair import Repairer
-from brokers.embedded.engine.storage.reserve import Reserve
+from brokers.embedded.engine.storage.reserve import ReserveFile
 from brokers.embedded.engine.storage.scan import Buffer, ScanResult, scan
 from brokers.embedded.engine.storage.segment import Segment, log_path, sidecar_path
 from brokers.embedded.engine.storage.sidecar import Sidecar
@@ -68,12 +68,12 @@ class Recovered:
 class _LoadedSegment:
     segment: Segment
     index: Index
-    losses: Losses
+    losses: LostRecords
     listed_segments: list[int] | None
     is_unfinished: bool = False
 
 
-def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: Reserve, synced: Position) -> Recovered:
+def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: ReserveFile, synced: Position) -> Recovered:
     """Populate ``catalog`` from the log files, discard a torn tail and delete leftover files.
 
     ``synced`` is the position in the node's sync marker.
@@ -151,7 +151,7 @@ def _load_segment(
         # corruption is detected on read.
         _restore_size(catalog, disk, path, salt, sidecar.size, has_header=header is not None)
         return _LoadedSegment(
-            Segment(number, path, salt, sidecar.size, None), sidecar, Losses(), sidecar.listed_segments
+            Segment(number, path, salt, sidecar.size, None), sidecar, LostRecords(), sidecar.listed_segments
         )
     record_copies = copies.read_copies(path, salt)
     copied_end = max(
@@ -231,7 +231,7 @@ def _load_lost_segment(folder: Path, number: int, damages: list[Damage]) -> _Loa
     """Record the loss of a segment of which nothing is known, because its other files are gone too."""
     path = log_path(folder, number)
     damages.append(Damage(path, 0, 0, None, "the whole segment: it is missing or has no valid header"))
-    table, losses = SegmentTable(), Losses()
+    table, losses = SegmentTable(), LostRecords()
     losses.add_unknown_loss()
     return _LoadedSegment(Segment(number, path, 0, 0, table), table, losses, None)
 
@@ -241,7 +241,7 @@ def _replay(
 ) -> list[tuple[int, int]]:
     """Replay the segments into ``catalog``. Return the (group, index) gaps at which logs were truncated."""
     gaps: list[tuple[int, int]] = []
-    losses = Losses()
+    losses = LostRecords()
     wrote_sidecars = False
     for item in loaded:
         segment = item.segment
@@ -251,9 +251,9 @@ def _replay(
             losses.apply_summary(summary)
             catalog.apply(segment, summary)
         losses.merge(item.losses)
-        segment.is_lossy = bool(item.losses)
+        segment.has_unidentified_loss = bool(item.losses)
         # A lossy segment gets no index file, so that every startup scans it and detects the loss again.
-        if segment.table is not None and not segment.is_lossy and not item.is_unfinished:
+        if segment.table is not None and not segment.has_unidentified_loss and not item.is_unfinished:
             if write_sidecar(disk, folder, segment, segment.table):
                 segment.table = None
             wrote_sidecars = True

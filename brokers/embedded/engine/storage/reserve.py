@@ -14,7 +14,7 @@ from pathlib import Path
 from brokers.embedded.engine.storage.disk import Disk
 
 
-class Reserve:
+class ReserveFile:
     """The preallocated file for the next log segment, with undefined contents. Used only on the writer thread."""
 
     def __init__(self, folder: Path, disk: Disk, size: int) -> None:

@@ -136,7 +136,11 @@ class SegmentRewriter:
         catalog, handles = self._catalog, self._handles
         for group in sorted({group for handle in handles.values() for group in handle.index.groups()}):
             summary = _merge_summaries(
-                [handle.index.summary(group) for handle in handles.values() if handle.index.mentions(group)]
+                [
+                    handle.index.summary(group)
+                    for handle in handles.values()
+                    if handle.index.contains_group(group)
+                ]
             )
             if summary.is_removed:
                 yield control_record(fmt.REMOVED, group)
@@ -173,7 +177,7 @@ class SegmentRewriter:
         catalog, target = self._catalog, self._target
         with catalog.lock:
             self._is_swapped = not any(
-                segment.is_lossy
+                segment.has_unidentified_loss
                 or segment.number in catalog.pending_deletion
                 or catalog.segments.get(segment.number) is not segment
                 for segment in self._segments

@@ -28,7 +28,7 @@ from zlib_ng.zlib_ng import crc32
 
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.copies import RecordCopy
-from brokers.embedded.engine.storage.losses import Damage, Losses, supersede_losses
+from brokers.embedded.engine.storage.losses import Damage, LostRecords, supersede_losses
 from brokers.embedded.engine.storage.table import SegmentTable, SnapshotLocation
 
 Buffer = mmap.mmap | bytes
@@ -42,7 +42,7 @@ class ScanResult(NamedTuple):
     """The contents of a scanned segment."""
 
     table: SegmentTable
-    losses: Losses
+    losses: LostRecords
     damages: list[Damage]
     end: int
     """The end offset of the synced records. Any data after it is a torn tail."""
@@ -209,9 +209,9 @@ def _replay_records(
     records: list[ScannedRecord],
     unknown_ranges: list[tuple[int, int]],
     copies: Mapping[int, RecordCopy],
-) -> tuple[SegmentTable, Losses, list[Damage]]:
+) -> tuple[SegmentTable, LostRecords, list[Damage]]:
     """Replay the records in order and return the segment's index, losses and corrupt ranges."""
-    table, losses = SegmentTable(), Losses()
+    table, losses = SegmentTable(), LostRecords()
     damages: list[Damage] = []
     lost_ranges = list(reversed(unknown_ranges))
     for offset, header, is_intact in records:
@@ -235,7 +235,7 @@ def _replay_records(
 
 
 def _apply_record(
-    payload: bytes, table: SegmentTable, losses: Losses, offset: int, header: fmt.Header
+    payload: bytes, table: SegmentTable, losses: LostRecords, offset: int, header: fmt.Header
 ) -> None:
     group = header.group
     if header.type == fmt.ENTRY:
@@ -263,7 +263,7 @@ def _apply_record(
 
 
 def _record_lost_snapshot(
-    table: SegmentTable, losses: Losses, path: Path, offset: int, header: fmt.Header
+    table: SegmentTable, losses: LostRecords, path: Path, offset: int, header: fmt.Header
 ) -> Damage:
     group = header.group
     if header.kind & fmt.SNAPSHOT_DISCARDS_LOG:
@@ -274,7 +274,7 @@ def _record_lost_snapshot(
 
 
 def _record_unknown_loss(
-    losses: Losses, damages: list[Damage], path: Path, byte_range: tuple[int, int]
+    losses: LostRecords, damages: list[Damage], path: Path, byte_range: tuple[int, int]
 ) -> None:
     losses.add_unknown_loss()
     damages.append(Damage(path, byte_range[0], byte_range[1] - byte_range[0], None, "unknown records"))

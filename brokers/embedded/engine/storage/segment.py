@@ -71,7 +71,7 @@ class Segment:
         """Groups with a truncation recorded in this segment."""
         self.repaired_groups: set[int] = set()
         """Groups with a ``REPAIRED`` record in this segment."""
-        self.is_lossy = False
+        self.has_unidentified_loss = False
         """Whether corruption has destroyed records of this segment that cannot be identified."""
 
     def create_handle(self, fd: int, index: Index) -> SegmentHandle:
@@ -122,7 +122,7 @@ class OpenSegments:
         data = read_file(segment.path).ljust(segment.size, b"\0")
         result = scan(data, segment.path, segment.salt, read_copies(segment.path, segment.salt), last=False)
         segment.table = result.table
-        segment.is_lossy |= bool(result.losses)
+        segment.has_unidentified_loss |= bool(result.losses)
         return result.table
 
     def resize(self, limit: int) -> None:

@@ -96,8 +96,8 @@ class Sidecar:
         self._terms = self._runs + runs * _RUN.size
         self._configs = self._terms + terms * _TERM.size
         self._locations = self._configs + configs * _KEY.size
-        self._listed = self._locations + locations * _LOCATION.size
-        self._end = self._listed + listed * _CRC.size
+        self._segment_list_offset = self._locations + locations * _LOCATION.size
+        self._end = self._segment_list_offset + listed * _CRC.size
 
     @classmethod
     def open(cls, path: Path, number: int) -> Sidecar | None:
@@ -127,14 +127,14 @@ class Sidecar:
     @property
     def listed_segments(self) -> list[int] | None:
         """The last segment list written in this segment, if any."""
-        numbers = [item for (item,) in _CRC.iter_unpack(self._data[self._listed : self._end])]
+        numbers = [item for (item,) in _CRC.iter_unpack(self._data[self._segment_list_offset : self._end])]
         return numbers or None
 
     def groups(self) -> list[int]:
         step = _GROUP.size
         return [_KEY.unpack_from(self._data, offset)[0] for offset in range(self._groups, self._runs, step)]
 
-    def mentions(self, group: int) -> bool:
+    def contains_group(self, group: int) -> bool:
         return self._find_group(group) is not None
 
     def summary(self, group: int) -> GroupSummary:

@@ -25,7 +25,7 @@ from brokers.embedded.engine.storage.disk import DISK_FULL_ERRNOS, Disk
 from brokers.embedded.engine.storage.errors import LogClosed, LogFailed, LogFull
 from brokers.embedded.engine.storage.files import create_segment, remove_segments, seal_segment, write_sidecar
 from brokers.embedded.engine.storage.recovery import Recovered
-from brokers.embedded.engine.storage.reserve import Reserve
+from brokers.embedded.engine.storage.reserve import ReserveFile
 from brokers.embedded.engine.storage.segment import Segment, SegmentHandle
 from brokers.embedded.engine.storage.sync_marker import Position
 from brokers.embedded.engine.storage.table import SegmentTable
@@ -66,7 +66,7 @@ class Writer:
         folder: Path,
         catalog: Catalog,
         disk: Disk,
-        reserve: Reserve,
+        reserve: ReserveFile,
         settings: LogSettings,
         recovered: Recovered,
         on_synced: Callable[[int], None],
@@ -98,7 +98,7 @@ class Writer:
         self.sync_times = SyncTimes()
         self._reserve = reserve
         self._refill_at = 0.0
-        self._uncopied: list[Batch] = []
+        self._batches_to_copy: list[Batch] = []
         """Synced batches that the segment's copy file lacks. They are collected, to save system calls."""
         self._copied_at = 0.0
         self._sync_copies_at: float | None = None
@@ -284,16 +284,16 @@ class Writer:
         for request in batch:
             if request.on_durable is not None:
                 request.on_durable()
-        self._uncopied.append(written)
+        self._batches_to_copy.append(written)
         if started - self._copied_at >= self._settings.sync_mark_delay_s:
             self._write_copies()
 
     def _write_copies(self) -> None:
-        items = [item for batch in self._uncopied for item in pack_batch_copies(batch)]
+        items = [item for batch in self._batches_to_copy for item in pack_batch_copies(batch)]
         now = time.monotonic()
         sync_at = self._sync_copies_at or now + self._settings.copy_sync_interval_s
         append_copies(self._disk, self._segment.path, self._segment.salt, items, sync=now >= sync_at)
-        self._uncopied, self._copied_at = [], now
+        self._batches_to_copy, self._copied_at = [], now
         self._sync_copies_at = None if now >= sync_at else sync_at
 
     def _write_sync_mark(self) -> None:
@@ -314,7 +314,7 @@ class Writer:
         with self._lock:
             self._segment.size = written.end
         self._is_sync_marked = True
-        self._uncopied.append(written)
+        self._batches_to_copy.append(written)
         self._write_copies()
 
     def _write(self, items: list[Item]) -> Batch:

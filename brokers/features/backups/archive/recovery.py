@@ -287,6 +287,6 @@ def _apply_entry(state: QueueState, entry: Entry, cut: int) -> None:
         elif entry.index <= cut or entry.payload[0] in PUBLISH_KINDS:
             state.apply(entry.index, entry.payload)
     elif entry.kind == KIND_NOOP:
-        state.open_term(entry.index)
+        state.apply_term_start(entry.index)
     else:
         state.applied = entry.index

@@ -144,8 +144,8 @@ class RecordingBroker:
     def pin(self, target: Target, header: bytes) -> tuple[Target, int]:
         return target, 0
 
-    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
-        self.calls.append(("admit_held", route))
+    def authorize_tx_publish(self, channel: Channel, route: bytes, header: bytes) -> None:
+        self.calls.append(("authorize_tx_publish", route))
 
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool

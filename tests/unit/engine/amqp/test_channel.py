@@ -166,7 +166,7 @@ def test_busy_channel_does_not_block_other_channels() -> None:
 
 
 def test_connection_pauses_when_channel_backlog_exceeds_limit() -> None:
-    client = open_client(max_waiting=12_000)
+    client = open_client(max_backlog_bytes=12_000)
     client.broker.hold = True
     client.exchange(m.QueueDeclare("a"))
     client.receive(publish(1, bytes(9000)))
@@ -180,7 +180,7 @@ def test_connection_pauses_when_channel_backlog_exceeds_limit() -> None:
 
 
 def test_driver_is_woken_to_resume_reading_even_without_output() -> None:
-    client = open_client(max_waiting=10)
+    client = open_client(max_backlog_bytes=10)
     client.broker.hold = True
     client.exchange(m.QueueDeclare("a", nowait=True), publish(1))
     assert client.connection.is_paused
@@ -190,7 +190,7 @@ def test_driver_is_woken_to_resume_reading_even_without_output() -> None:
 
 
 def test_backlog_is_dropped_when_the_channel_closes() -> None:
-    client = open_client(max_waiting=10)
+    client = open_client(max_backlog_bytes=10)
     client.broker.hold = True
     client.broker.replies[m.QueueDeclare] = no_queue("a", "/")
     client.exchange(m.QueueDeclare("a"), publish(1))

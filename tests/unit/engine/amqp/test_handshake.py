@@ -298,7 +298,7 @@ def test_idle_connection_stays_open_when_heartbeats_are_disabled() -> None:
 
 
 def test_paused_connection_does_not_time_out() -> None:
-    client = open_client(tune_ok=m.ConnectionTuneOk(10, 4096, 4), max_waiting=10)
+    client = open_client(tune_ok=m.ConnectionTuneOk(10, 4096, 4), max_backlog_bytes=10)
     client.broker.hold = True
     client.exchange(m.QueueDeclare("q"), m.QueueDeclare("r"))
     assert client.connection.is_paused

@@ -11,7 +11,7 @@ import pytest
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control import auth
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
-from brokers.embedded.engine.control.join_secret import check_shown_certificate
+from brokers.embedded.engine.control.join_secret import check_presented_certificate
 from brokers.embedded.engine.control.protocol import (
     ATTACH,
     JOIN_SECRET,
@@ -78,7 +78,7 @@ def test_man_in_the_middle_cannot_relay_a_proof(tmp_path: Path) -> None:
     links = links_of(tmp_path / "member")
 
     def lookup(hello: dict[str, object]) -> bytes:
-        check_shown_certificate(hello, links.own_certificate)
+        check_presented_certificate(hello, links.own_certificate)
         return b"key"
 
     async def scenario() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from brokers.embedded.engine.core.metadata import login_throttle
 from brokers.embedded.engine.core.metadata.login_throttle import (
-    FREE_FAILURES,
+    FAILURES_BEFORE_DELAY,
     MAX_DELAY_S,
     LoginThrottle,
     source_key,
@@ -20,12 +20,12 @@ def guess(subject: LoginThrottle, users: list[str], source: str = "a", now: floa
 
 def test_the_delay_grows_after_the_free_failures_and_is_capped() -> None:
     subject, now, waits = LoginThrottle(), 0.0, []
-    for _ in range(FREE_FAILURES + 10):
+    for _ in range(FAILURES_BEFORE_DELAY + 10):
         wait = subject.record("u", "a", now, is_correct=False)
         assert wait is not None
         waits.append(wait)
         now += wait
-    assert waits.count(0.0) == FREE_FAILURES
+    assert waits.count(0.0) == FAILURES_BEFORE_DELAY
     assert waits == sorted(waits)
     assert waits[-1] == MAX_DELAY_S
 
@@ -78,7 +78,7 @@ def test_a_reconnect_storm_with_the_corrected_password_is_not_slowed_down() -> N
 
 
 def test_failures_are_forgotten() -> None:
-    subject, later = LoginThrottle(), login_throttle.FORGET_AFTER_S + 15
+    subject, later = LoginThrottle(), login_throttle.FAILURE_TTL_S + 15
     guess(subject, ["u"] * 100)
     guess(subject, ["u"], now=later)
     assert subject.delay("u", "a", later) == 0.0

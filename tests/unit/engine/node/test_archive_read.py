@@ -13,7 +13,7 @@ from brokers.embedded.engine.control.protocol import CONFLICT, NOT_FOUND, Contro
 from brokers.embedded.engine.core.queue.salvage import build_tombstone
 from brokers.embedded.engine.management.archive import ArchiveApi
 from tests.unit.engine.node.support import assemble
-from tests.unit.engine.session.test_mover import Replica
+from tests.unit.engine.session.test_compactor import Replica
 
 
 @pytest.mark.parametrize(

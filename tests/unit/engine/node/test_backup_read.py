@@ -11,11 +11,11 @@ import pytest
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.messages.blocks import BlockReader
 from brokers.embedded.engine.core.queue.entries import split_messages
-from brokers.embedded.engine.core.queue.salvage import continue_at
+from brokers.embedded.engine.core.queue.salvage import set_start_position
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.management.backup import HOLD_DURATION_S, BackupApi
 from tests.unit.engine.node.support import assemble
-from tests.unit.engine.session.test_mover import Queue, Replica, run_traffic
+from tests.unit.engine.session.test_compactor import Queue, Replica, run_traffic
 
 QUEUE_PARAMS = {"vhost": "/", "name": "q", "group": 5}
 
@@ -115,7 +115,7 @@ def test_salvaged_messages_do_not_count_as_settled(queue: Queue) -> None:
     source = Source(queue.replicas[0])
     runs, end = source.open(), source.replica.state.next_position
     source.replica.state = QueueState()
-    continue_at(source.replica.state, end)
+    set_start_position(source.replica.state, end)
     with pytest.raises(ControlError, match="was salvaged"):
         source.read(runs, 0)
 

@@ -39,8 +39,8 @@ def test_call_fails_immediately_when_the_peer_is_down(
     asyncio.run(run())
 
 
-def make_calls(boot: int, sent: list[dict[str, Any]]) -> rpc.Calls:
-    """Return node 1's ``Calls``. Its messages to node 2 are appended to ``sent``."""
+def make_calls(boot: int, sent: list[dict[str, Any]]) -> rpc.RpcDispatcher:
+    """Return node 1's ``RpcDispatcher``. Its messages to node 2 are appended to ``sent``."""
 
     def send(node: int, channel: int, parts: list[bytes], lane: object) -> bool:
         sent.append(json.loads(parts[0]))
@@ -48,7 +48,7 @@ def make_calls(boot: int, sent: list[dict[str, Any]]) -> rpc.Calls:
 
     peers = SimpleNamespace(links={2: None}, send=send, flush=lambda: None)
     return assemble(
-        rpc.Calls,
+        rpc.RpcDispatcher,
         metadata=Metadata(),
         local=SimpleNamespace(me=SimpleNamespace(id=1, name="node1"), boot=boot),
         directory=SimpleNamespace(node_name="node{}".format),

@@ -33,7 +33,7 @@ from brokers.embedded.engine.core.queue.entries import (
 )
 from brokers.embedded.engine.core.queue.restore import build_restored_batch
 from brokers.embedded.engine.credentials import Keyring
-from brokers.embedded.engine.node.listeners.direct_reply_to import ADDRESS_PREFIX, Replies
+from brokers.embedded.engine.node.listeners.direct_reply_to import ADDRESS_PREFIX, DirectReplies
 from brokers.embedded.engine.node.listeners.logins import Logins
 from tests.unit.engine import value_strategies
 
@@ -106,7 +106,7 @@ def test_message_can_be_restored_from_a_backup(
 )
 def test_forged_direct_reply_address_has_no_recipient(node: str, rest: str) -> None:
     results: list[bool] = []
-    replies = Replies(1, lambda *frame: False)  # no other node is reachable
+    replies = DirectReplies(1, lambda *frame: False)  # no other node is reachable
     replies.deliver(ADDRESS_PREFIX + node + rest, b"\0\0", b"", b"")
     replies.exists(ADDRESS_PREFIX + node + rest, results.append)
     assert results == [False]

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInf
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.routing.taps import ExchangeTaps
-from brokers.embedded.engine.core.session.expiry_and_limits import DyingMessage
+from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
@@ -38,7 +38,7 @@ def test_delayed_exchange_named_like_the_queue_is_not_a_cycle() -> None:
     assert queue is not None
 
     header = encode_header(BasicProperties(headers={"x-delay": 5000}), 1)
-    dead_letter = DyingMessage(0, SettleOutcome.EXPIRE, 1000, join_route("", "jobs"), header, b"m")
+    dead_letter = PendingDeadLetter(0, SettleOutcome.EXPIRE, 1000, join_route("", "jobs"), header, b"m")
     limits = SimpleNamespace(
         take_dead_letters=lambda: iter([dead_letter]),
         settings=resolve_settings(arguments, "classic"),

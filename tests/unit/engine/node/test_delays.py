@@ -14,9 +14,9 @@ from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.node.pacing import OverBudgetBackoff
-from brokers.embedded.engine.node.queues.delays import TIME_SLICE_S, Delays, Releaser, Schedule
+from brokers.embedded.engine.node.queues.delays import TIME_SLICE_S, DelayReleaser, Delays, Schedule
 from brokers.embedded.engine.node.queues.fences import Fences
-from brokers.embedded.engine.node.queues.targets import Gather
+from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 
 
 @given(st.lists(st.integers(0, 50), max_size=60), st.integers(1, 8))
@@ -58,42 +58,42 @@ class Publisher:
 
 def test_message_is_confirmed_when_all_queues_have_confirmed_it() -> None:
     publisher = Publisher()
-    gather = Gather(publisher)
+    aggregator = ConfirmAggregator(publisher)
     for tag, queues in ((1, 1), (2, 2), (3, 1), (4, 2)):
-        gather.expect(tag, queues)
-    gather.on_acked(1, 4)
+        aggregator.expect(tag, queues)
+    aggregator.on_acked(1, 4)
     assert publisher.confirmed_tags == [1, 3]
-    gather.on_acked(4, 4)
-    gather.on_acked(2, 2)
+    aggregator.on_acked(4, 4)
+    aggregator.on_acked(2, 2)
     assert publisher.confirmed_tags == [1, 3, 4, 2]
 
 
 def test_queue_deleted_during_a_publish_is_treated_as_unbound() -> None:
     publisher = Publisher()
-    gather = Gather(publisher)
+    aggregator = ConfirmAggregator(publisher)
     for tag in (1, 2, 3, 4):
-        gather.expect(tag, 3)
-    gather.missed(1, 4)
-    gather.on_acked(1, 2)
-    gather.missed(3, 3)
-    gather.on_nacked(4, 4)
+        aggregator.expect(tag, 3)
+    aggregator.missed(1, 4)
+    aggregator.on_acked(1, 2)
+    aggregator.missed(3, 3)
+    aggregator.on_nacked(4, 4)
     assert (publisher.confirmed_tags, publisher.rejected_tags) == ([], [])
-    gather.on_acked(1, 1)
-    gather.missed(2, 3)
-    gather.on_acked(4, 4)
+    aggregator.on_acked(1, 1)
+    aggregator.missed(2, 3)
+    aggregator.on_acked(4, 4)
     assert (publisher.confirmed_tags, publisher.rejected_tags) == ([1, 2], [3, 4])
 
 
 def test_message_rejected_by_one_queue_is_nacked_once() -> None:
     publisher = Publisher()
-    gather = Gather(publisher)
+    aggregator = ConfirmAggregator(publisher)
     for tag in (1, 2, 3):
-        gather.expect(tag, 2)
-    gather.on_nacked(1, 2)
+        aggregator.expect(tag, 2)
+    aggregator.on_nacked(1, 2)
     assert publisher.rejected_tags == []
-    gather.on_acked(1, 3)
+    aggregator.on_acked(1, 3)
     assert publisher.rejected_tags == [1, 2]
-    gather.on_acked(3, 3)
+    aggregator.on_acked(3, 3)
     assert publisher.confirmed_tags == [3]
 
 
@@ -101,12 +101,12 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
     clock = [0.0]
     served = []
 
-    def turn(self: Releaser, time: object, until: float, schedule_size: int) -> bool:
+    def turn(self: DelayReleaser, time: object, until: float, schedule_size: int) -> bool:
         served.append(self._replica.group)
         clock[0] = max(clock[0], until) + TIME_SLICE_S / 10
         return True
 
-    monkeypatch.setattr(Releaser, "turn", turn)
+    monkeypatch.setattr(DelayReleaser, "turn", turn)
     state = SimpleNamespace(settled=SimpleNamespace(floor=0))
     replicas = {group: SimpleNamespace(group=group, leader=object(), state=state) for group in range(1, 51)}
     queues: Any = SimpleNamespace(replicas=replicas, fences=Fences(1, lambda group, error: None))
@@ -129,7 +129,7 @@ def test_discard_skips_messages_that_are_being_released() -> None:
         limits=SimpleNamespace(pending_removals=[]),
     )
     replica: Any = SimpleNamespace(leader=leader, state=SimpleNamespace(settled=IntervalSet()))
-    releaser = Releaser(
+    releaser = DelayReleaser(
         replica,
         cast(Any, None),
         cast(Any, None),

@@ -38,5 +38,5 @@ def test_queue_is_closed_when_all_reachable_replicas_are_fenced() -> None:
     assert fences.fenced_nodes(7) == {2: "ValueError: x", 1: "ValueError: \\xe9"}
     fences.on_leader_hello(2, 7)
     assert not fences.is_unavailable(info, {1, 2})
-    fences.lift(7)
+    fences.unfence(7)
     assert not fences.groups

@@ -58,7 +58,7 @@ class Network:
             self.applied[node] = index
             self.leases[node].applying(index)
             if submitter:
-                self.leases[node].note_submitter(submitter)
+                self.leases[node].record_submitter(submitter)
             self.leases[node].applied()
 
     def isolate(self, node: int) -> None:
@@ -179,9 +179,9 @@ def test_an_existing_binding_is_not_reported_before_it_is_barrier_complete() -> 
     network = Network()
     network.isolate(3)
     network.apply(1, 1, 2)
-    network.leases[2].note_addition()
+    network.leases[2].record_route_addition()
     holders: list[set[int]] = []
-    network.leases[2].await_additions(lambda: holders.append(network.holders))
+    network.leases[2].await_route_additions(lambda: holders.append(network.holders))
     network.run(2 * LEASE_S)
     assert holders == [{1, 2}]
 

@@ -43,8 +43,8 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
 
         [info] = node.service.metadata.state.queues()
         link = node.queues.link(info)
-        monkeypatch.setattr(link.consumers, "_identify", lambda consumer: b"")
-        monkeypatch.setattr(link.consumers, "_admit", lambda consumer: True)
+        monkeypatch.setattr(link.consumers, "_encode_identity", lambda consumer: b"")
+        monkeypatch.setattr(link.consumers, "_admit_delivery", lambda consumer: True)
         monkeypatch.setattr(node.replication, "propose", record_propose)
         monkeypatch.setattr(node.peers, "flush", record_flush)
         holder = cast(Consumer, FakeConsumer(no_ack=True, handle=1))

@@ -10,7 +10,7 @@ from typing import cast
 
 import pytest
 
-from brokers.embedded.engine.core.raft.multi import Committed, Multi, Ready
+from brokers.embedded.engine.core.raft.multi import Committed, MultiRaft, Ready
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry, Snapshot
 from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.cluster.replication import Replication, StateMachines
@@ -41,7 +41,7 @@ def test_entries_pinned_for_a_follower_are_released_when_unpinned(replication: R
         make_snapshot=lambda group, at, state, keep_from: Snapshot(group, at, 1, b"", state, keep_from),
         compact=lambda snapshot: None,
     )
-    replication.multi = cast(Multi, consensus)
+    replication.multi = cast(MultiRaft, consensus)
     log = replication.log
     log.append([Entry(1, index, 1, KIND_DATA, b"") for index in range(1, 11)], 1)
     replication.snapshot(1, 10, b"", 9)
@@ -62,7 +62,7 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
 ) -> None:
     ready = [Ready(0, [], [], [], [Committed(7, 5, 9)], [], [])]
     replication.multi = cast(
-        Multi,
+        MultiRaft,
         SimpleNamespace(
             has=lambda group: True,  # the group has been recreated by the next turn
             is_leader=lambda group: is_leader,

@@ -27,10 +27,10 @@ class Waiting:
     def __init__(self, *, has_leader: bool, is_nowait: bool = False) -> None:
         self.now = 0.0
         self.has_leader = has_leader
-        self.is_cut_off = False
+        self.is_isolated = False
         self.sent: list[bytes] = []
         self.answers: list[AmqpError] = []
-        self.requests = Requests(lambda: self.now, lambda: self.is_cut_off)
+        self.requests = Requests(lambda: self.now, lambda: self.is_isolated)
         self.service = MetadataService(Metadata(), 1, forward=self._forward, on_event=lambda event: None)
         request = self.requests.start(self.answers.append, CHANNEL, is_nowait=is_nowait)
         serial = self.service.submit(commands.delete_queue("/", "orders"), request.finish, self.now)
@@ -65,7 +65,7 @@ def test_a_refused_command_is_never_sent() -> None:
 
 def test_a_node_without_a_majority_refuses_before_the_timeout() -> None:
     waiting = Waiting(has_leader=False)
-    waiting.is_cut_off = True
+    waiting.is_isolated = True
     waiting.advance(1)
     assert "try another node" in waiting.answers[0].text
 

@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.management.replay import RetentionLeaseApi, hold_retention
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.cluster.rpc import Calls
+from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
 from brokers.embedded.engine.node.cluster.snapshots import Snapshots
 from brokers.embedded.engine.node.queues.fences import Fences
 from brokers.embedded.engine.node.queues.manager import Queues
@@ -147,7 +147,7 @@ def test_entries_held_by_a_replay_are_retained_until_its_lease_expires() -> None
     replication = FakeReplication()
     replica, queues = host_replica(state, replication)
     calls = assemble(
-        Calls,
+        RpcDispatcher,
         metadata=Metadata(),
         local=SimpleNamespace(me=SimpleNamespace(id=1), boot=1),
         peers=SimpleNamespace(links={}),

@@ -33,7 +33,7 @@ def publish(state: QueueState, count: int, *, origin: int = 1) -> None:
 @pytest.fixture
 def state() -> QueueState:
     state = QueueState()
-    state.open_term(1)
+    state.apply_term_start(1)
     state.apply(2, entries.encode_watermark(1 << 40))
     return state
 
@@ -107,7 +107,7 @@ def test_detached_consumer_requeues_unacked_messages(state: QueueState) -> None:
 
 def test_messages_above_watermark_are_not_delivered() -> None:
     state = QueueState()
-    state.open_term(1)
+    state.apply_term_start(1)
     publish(state, 4)
     state.apply(9, entries.encode_watermark(2))
     dispatcher = Dispatcher(state)
@@ -118,7 +118,7 @@ def test_messages_above_watermark_are_not_delivered() -> None:
 
 def test_new_leader_marks_possibly_delivered_messages_as_redelivered(state: QueueState) -> None:
     publish(state, 3)
-    state.open_term(20)
+    state.apply_term_start(20)
     publish(state, 1)
     dispatcher = Dispatcher(state)
     dispatcher.attach(ConsumerState((1, 1), credit=9))
@@ -127,7 +127,7 @@ def test_new_leader_marks_possibly_delivered_messages_as_redelivered(state: Queu
 
 def test_unacked_messages_are_not_redelivered_after_failover(state: QueueState) -> None:
     publish(state, 4)
-    state.open_term(20)
+    state.apply_term_start(20)
     dispatcher = Dispatcher(state)
     dispatcher.attach(ConsumerState((2, 2), credit=1), [(1, 3)])
     assert dispatcher.ready == 2
@@ -213,7 +213,7 @@ steps = st.lists(
 @given(steps)
 def test_messages_are_never_lost_or_assigned_twice(plan: list[tuple[str, int]]) -> None:
     state = QueueState()
-    state.open_term(1)
+    state.apply_term_start(1)
     state.apply(2, entries.encode_watermark(1 << 40))
     dispatcher = Dispatcher(state)
     settled: set[int] = set()
@@ -265,7 +265,7 @@ def test_messages_are_never_lost_or_assigned_twice(plan: list[tuple[str, int]]) 
             unacked_by_consumer = {
                 key: sorted(consumer.unsettled) for key, consumer in dispatcher.attached.items()
             }
-            state.open_term(state.applied + 1)
+            state.apply_term_start(state.applied + 1)
             dispatcher = Dispatcher(state)
             for key, positions in unacked_by_consumer.items():
                 dispatcher.attach(ConsumerState(key, credit=0), [(p, p + 1) for p in positions] if n else [])

@@ -209,7 +209,7 @@ class Harness:
 
     def fail_over(self, consumer: int, numbers: list[int]) -> None:
         """Change the leader. Some consumers report their unacked messages, and the others are gone."""
-        self.state.open_term(self.state.applied + 1)
+        self.state.apply_term_start(self.state.applied + 1)
         self.state = QueueState.load(self.state.dump())
         self.dispatcher = Dispatcher(self.state)
         self.model.move(to_ranges(self.model.positions_in("parked")), "ready")

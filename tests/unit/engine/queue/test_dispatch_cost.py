@@ -83,7 +83,7 @@ def fail_over(count: int, max_priority: int) -> Callable[[], object]:
     state = filled_state(count, max_priority)
     dying = [(n, n + 1) for n in range(0, count, 4)]
     state.apply(state.applied + 1, entries.encode_dead(SettleOutcome.REJECT, 0, dying))
-    state.open_term(state.applied + 1)
+    state.apply_term_start(state.applied + 1)
     held = [(n, n + 1) for n in range(1, count, 2)]
 
     def run() -> None:

@@ -39,7 +39,7 @@ def priorities(*values: int) -> list[BasicProperties]:
 
 def open_state(**arguments: object) -> QueueState:
     state = QueueState.from_arguments({key.replace("_", "-"): value for key, value in arguments.items()})
-    state.open_term(1)
+    state.apply_term_start(1)
     state.apply(2, entries.encode_watermark(1 << 40))
     return state
 
@@ -171,7 +171,7 @@ def test_messages_are_never_lost_assigned_twice_or_out_of_priority_order(plan: l
             requeued = dispatcher.requeue((1, 1), [(position, position + 1)])
             state.apply(state.applied + 1, entries.encode_return(requeued))
         elif step == "fail over":
-            state.open_term(state.applied + 1)
+            state.apply_term_start(state.applied + 1)
             dispatcher = Dispatcher(QueueState.load(state.dump()))
             state = dispatcher.state
             dispatcher.attach(ConsumerState((1, 1), credit=0), [(p, p + 1) for p in held] if n else [])

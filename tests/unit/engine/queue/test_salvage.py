@@ -1,4 +1,4 @@
-"""Stand-ins for lost entries, and the choice of the messages that a salvage keeps."""
+"""Placeholders for lost entries, and the choice of the messages that a salvage keeps."""
 
 from __future__ import annotations
 
@@ -55,19 +55,19 @@ def run_salvage(state: QueueState | None, lost: int, *, has_head: bool) -> tuple
     def read(index: int) -> Entry | None:
         return None if index == lost else Entry(1, index, 1, KIND_DATA, LOG[index])
 
-    def stand_in(index: int) -> Entry | None:
-        payload = salvage.build_stand_in(LOG[index][: entries.TABLE_OFFSET] if has_head else b"")
+    def placeholder(index: int) -> Entry | None:
+        payload = salvage.build_placeholder(LOG[index][: entries.TABLE_OFFSET] if has_head else b"")
         return None if payload is None else Entry(1, index, 1, KIND_DATA, payload)
 
-    plan = salvage.plan_salvage(state, LOG, read, stand_in, is_log_trusted=True)
+    plan = salvage.plan_salvage(state, LOG, read, placeholder, is_log_trusted=True)
     batches = map(EntryMessages, salvage.republish(plan.pieces, lambda index: EntryMessages(LOG[index])))
     return plan, b"".join(batch.message(slot)[2] for batch in batches for slot in range(batch.count))
 
 
-def test_a_stand_in_takes_the_positions_of_the_lost_messages() -> None:
-    stand_in = salvage.build_stand_in(LOG[2][: entries.TABLE_OFFSET])
-    assert stand_in is not None
-    state, original = replay({**LOG, 2: stand_in}), replay(LOG)
+def test_a_placeholder_takes_the_positions_of_the_lost_messages() -> None:
+    placeholder = salvage.build_placeholder(LOG[2][: entries.TABLE_OFFSET])
+    assert placeholder is not None
+    state, original = replay({**LOG, 2: placeholder}), replay(LOG)
     assert (state.next_position, state.settled, state.bytes, state.origins) == (
         8,
         original.settled,
@@ -106,29 +106,29 @@ def test_a_tombstone_cannot_be_applied() -> None:
 
 
 @pytest.mark.parametrize("kind", entries.BULK_KINDS)
-def test_a_stand_in_has_the_checksum_of_the_lost_entry(kind: int) -> None:
+def test_a_placeholder_has_the_checksum_of_the_lost_entry(kind: int) -> None:
     original = publish_with_key(1, "k") if kind == entries.KEYED else LOG[2]
     lost = Entry(1, 2, 1, KIND_DATA, bytes([kind]) + original[1:])
-    payload = salvage.build_stand_in(entries.strip_messages(lost.payload))
+    payload = salvage.build_placeholder(entries.strip_messages(lost.payload))
     assert payload is not None
     assert entries.extend_checksum(9, lost._replace(payload=payload)) == entries.extend_checksum(9, lost)
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_a_stand_in_keeps_the_deduplication_keys(lost: int) -> None:
+def test_a_placeholder_keeps_the_deduplication_keys(lost: int) -> None:
     """Without them, the duplicate would stay in the queue, and displace the last message."""
     ack = entries.encode_settle(SettleOutcome.ACK, [(0, 1)], 4)
     log = [publish_with_key(1, "k"), publish_with_key(2, "k"), ack, publish_with_key(3, "k")]
     state = QueueState.from_arguments(DEDUPLICATED)
     for index, payload in enumerate(log, 1):
-        stand_in = salvage.build_stand_in(entries.strip_messages(payload)) if index == lost else None
-        state.apply(index, stand_in or payload)
+        placeholder = salvage.build_placeholder(entries.strip_messages(payload)) if index == lost else None
+        state.apply(index, placeholder or payload)
     assert (list(state.settled.gaps(0, 3)), state.bytes) == ([(2, 3)], 4)
 
 
 def test_salvaged_messages_are_not_deduplicated_again() -> None:
     state = QueueState.from_arguments(DEDUPLICATED)
-    salvage.continue_at(state, 10)
+    salvage.set_start_position(state, 10)
     pieces = [salvage.Piece(1, 0, 1), salvage.Piece(2, 0, 1)]
     payloads = salvage.republish(pieces, lambda index: EntryMessages(publish_with_key(index, "k")))
     for index, payload in enumerate(payloads, 1):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from brokers.embedded.engine.core.raft.messages import Message
-from brokers.embedded.engine.core.raft.multi import Multi, empty_image
+from brokers.embedded.engine.core.raft.multi import MultiRaft, empty_image
 from brokers.embedded.engine.core.raft.types import Committed, Membership, Ready, RoleChange, Settings
 from tests.sim.disk import Disk
 
@@ -17,7 +17,7 @@ class Member:
         self.id = node
         self.boot = boot or 1000 + node
         self.disk = disk or Disk()
-        self.multi = Multi(node, self.boot, self.disk, random.Random(node), settings or Settings())
+        self.multi = MultiRaft(node, self.boot, self.disk, random.Random(node), settings or Settings())
         self.hold_disk = False
         self.out: list[tuple[int, Message]] = []
         self.committed: list[Committed] = []

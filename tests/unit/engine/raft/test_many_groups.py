@@ -51,7 +51,7 @@ def test_undecided_elections_yield_to_queued_groups() -> None:
 
 
 def test_eager_group_bypasses_the_election_limit() -> None:
-    member = isolated_member(Settings(max_concurrent_elections=1, eager_groups=frozenset({100})))
+    member = isolated_member(Settings(max_concurrent_elections=1, low_latency_groups=frozenset({100})))
     tick(member, 10.0)
     assert 100 in take_campaigning_groups(member)
     tick(member, 20.0)

@@ -264,7 +264,7 @@ def test_leader_that_removes_itself_transfers_leadership() -> None:
 
 
 def test_commit_of_an_eager_group_is_announced_at_once_and_needs_no_response() -> None:
-    cluster = Cluster(settings=Settings(eager_groups=frozenset({1})))
+    cluster = Cluster(settings=Settings(low_latency_groups=frozenset({1})))
     cluster.elect(1)
     cluster[2].ready.clear()
     cluster[1].multi.propose(1, b"x")

@@ -11,7 +11,7 @@ from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Exchange
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing import traffic as limits
-from brokers.embedded.engine.core.routing.traffic import ClosedConnections, Flow, PublishTraffic
+from brokers.embedded.engine.core.routing.traffic import ClosedConnections, PublishFlow, PublishTraffic
 
 
 class Client:
@@ -28,7 +28,7 @@ class Node:
         self.vhost = self.state.vhosts["/"] = VHost("/")
         self.vhost.add_exchange(Exchange("/", "shop", "direct"))
 
-    def drop(self, connection: Connection, exchange: str = "shop", count: int = 1) -> Flow:
+    def drop(self, connection: Connection, exchange: str = "shop", count: int = 1) -> PublishFlow:
         flow = self.traffic.flow(connection, self.vhost, exchange, ())
         flow.published += count
         flow.exchange.dropped += count

@@ -36,7 +36,7 @@ class Node:
 
 def test_other_requests_are_served_while_publishes_wait_for_space() -> None:
     node = Node()
-    node.link.publishes._load.allow(0, 0)
+    node.link.publishes._node_backlog.allow(0, 0)
     node.publish(3)
     consumer = FakeConsumer()
     node.world.links[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
@@ -51,20 +51,20 @@ def test_other_requests_are_served_while_publishes_wait_for_space() -> None:
 
 def test_delayed_publishes_keep_their_order() -> None:
     node = Node()
-    node.link.publishes._load.allow(0, 0)
+    node.link.publishes._node_backlog.allow(0, 0)
     node.publish(3)
     node.world.settle()
     node.world.elect(3)
     node.world.settle()
     assert node.confirmed == 1
-    node.link.publishes._load.allow(1, 1000)
+    node.link.publishes._node_backlog.allow(1, 1000)
     node.publish(1)
     node.world.settle()
     assert node.confirmed == 2, "one batch may exceed the remaining allowance"
-    node.link.publishes._load.allow(1, 1000)
+    node.link.publishes._node_backlog.allow(1, 1000)
     node.world.settle()
     assert node.confirmed == 2, "the excess must be deducted from the next allowance"
-    node.link.publishes._load.allow(10_000, 1000)
+    node.link.publishes._node_backlog.allow(10_000, 1000)
     node.publish(1)
     node.world.settle()
     assert node.channel.confirmed_tags == [1, 2, 3, 4, 5, 6]
@@ -73,18 +73,18 @@ def test_delayed_publishes_keep_their_order() -> None:
 def test_message_larger_than_the_free_space_waits_indefinitely() -> None:
     node = Node()
     for _ in range(10):
-        node.link.publishes._load.allow(1000, 5000)
+        node.link.publishes._node_backlog.allow(1000, 5000)
         node.publish(1, 6000)
         node.world.settle()
     assert node.confirmed == 1
-    node.link.publishes._load.allow(1e6, 1e6)
+    node.link.publishes._node_backlog.allow(1e6, 1e6)
     node.world.settle()
     assert node.confirmed == 11
 
 
 def test_messages_moved_from_another_queue_pass_while_publishers_are_blocked() -> None:
     node = Node()
-    node.link.publishes._load.blocked = True
+    node.link.publishes._node_backlog.blocked = True
     node.publish(1)
     node.world.settle()
     assert node.confirmed == 1

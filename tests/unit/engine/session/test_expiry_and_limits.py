@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.settings import QueueSettings, resolve_settings
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.session import messages as m
-from brokers.embedded.engine.core.session.expiry_and_limits import NEVER, DyingMessage
+from brokers.embedded.engine.core.session.expiry_and_limits import NEVER, PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.queue_commands import CLOSE_GRACE_MS
 from brokers.embedded.engine.core.session.settlements import ACK, ACK_INTERVAL_MS, REJECT, REQUEUE
@@ -47,7 +47,7 @@ class Queue:
         self.state = QueueState.load(self.state.dump())
         self.term += 1
         self.index += 1
-        self.state.open_term(self.index)
+        self.state.apply_term_start(self.index)
         self.leader = QueueLeader(1, self.term, self.state, [], self.read, self.settings, self.now)
         self.run_until_idle()
 
@@ -129,11 +129,11 @@ class Queue:
         ]
         return positions
 
-    def take_dead_letters(self) -> list[DyingMessage]:
+    def take_dead_letters(self) -> list[PendingDeadLetter]:
         """Return the dead letters that are ready to be published."""
         return list(self.leader.limits.take_dead_letters())
 
-    def confirm_dead_letters(self, letters: list[DyingMessage]) -> None:
+    def confirm_dead_letters(self, letters: list[PendingDeadLetter]) -> None:
         self.leader.limits.on_dead_lettered(
             [letter.position for letter in letters if letter.position is not None]
         )
@@ -144,7 +144,7 @@ class Queue:
         return self.leader.dispatcher.ready
 
 
-def bodies(letters: list[DyingMessage]) -> list[bytes]:
+def bodies(letters: list[PendingDeadLetter]) -> list[bytes]:
     return [letter.body for letter in letters]
 
 

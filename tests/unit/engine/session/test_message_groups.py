@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.settlements import ACK, REJECT, REQUEUE
-from brokers.embedded.engine.management.message_groups import GroupCensus
+from brokers.embedded.engine.management.message_groups import MessageGroupCounter
 from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
 
 
@@ -46,7 +46,7 @@ class GroupedQueue(Queue):
         if restart:
             self.state = QueueState.load(self.state.dump())
         self.term, self.index = self.term + 1, self.index + 1
-        self.state.open_term(self.index)
+        self.state.apply_term_start(self.index)
         self.leader = QueueLeader(1, self.term, self.state, [NODE], self.read, self.settings, self.now)
         self.run_until_idle()
         hello = [message for message in self.outbox if isinstance(message, m.Hello)][-1]
@@ -259,7 +259,7 @@ def test_the_index_retains_only_unsettled_messages() -> None:
     assert index._blocks.keys() == {0, 2}
     assert index._blocks[0].keys == {5: index.key(5)}
     queue.send(5, "-")
-    census = GroupCensus(queue.state, index)
+    census = MessageGroupCounter(queue.state, index)
     list(census.steps())
     assert census.is_complete
     assert (census.sizes, census.heads[index.key(5)]) == ({index.key(5): 2, group_index.NO_GROUP: 1}, 5)

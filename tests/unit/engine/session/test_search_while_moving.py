@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.queue import retention
 from brokers.embedded.engine.management.browse import BrowseSelection, scan
 from brokers.embedded.engine.management.history import HistoryScan
-from tests.unit.engine.session.test_mover import BODY_BYTES, Queue, Replica
+from tests.unit.engine.session.test_compactor import BODY_BYTES, Queue, Replica
 
 SEARCH = MessageSearch.parse('"*7 x*"')
 
@@ -46,7 +46,7 @@ def queue(monkeypatch: pytest.MonkeyPatch) -> Queue:
 
 
 def compact_log(queue: Queue) -> None:
-    while queue.mover.maybe_start(BODY_BYTES):
+    while queue.compactor.maybe_start(BODY_BYTES):
         queue.commit_moves(queue.propose_moves())
     queue.snapshot()
 

@@ -109,7 +109,7 @@ class World:
         self.term += 1
         self.leader_node = node
         self.log.append(b"")
-        self.state.open_term(len(self.log))
+        self.state.apply_term_start(len(self.log))
         self.wire = deque(w for w in self.wire if not self._is_leader_reply(w[2]))
         self.leader = QueueLeader(GROUP, self.term, self.state, (1, 2, 3), self._read)
 

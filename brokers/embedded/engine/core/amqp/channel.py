@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.amqp.handlers import handle
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
 from brokers.embedded.engine.core.amqp.prefetch import SharedPrefetch
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
-from brokers.embedded.engine.core.amqp.transaction import HeldPublish, Transaction
+from brokers.embedded.engine.core.amqp.transaction import Transaction, TxPublish
 from brokers.embedded.engine.core.amqp.unacked import AckTimeoutMonitor, PositionGroups, Unacked
 from brokers.embedded.engine.core.client import Outcome
 
@@ -131,7 +131,7 @@ class Channel:
     def pending_publishes(self) -> Iterator[tuple[bytes, bytes]]:
         """Return (encoded exchange and routing key, header) of each partly received or uncommitted message."""
         partly_received = (self._assembly,) if self._assembly is not None and self._assembly.header else ()
-        messages: tuple[PublishAssembler | HeldPublish, ...] = (
+        messages: tuple[PublishAssembler | TxPublish, ...] = (
             *partly_received,
             *(self.tx.publishes if self.tx else ()),
         )
@@ -177,7 +177,7 @@ class Channel:
         self.connection.counts.publish += 1
         if self.tx is not None:
             pinned = self.connection.broker.router.pin(target, message.header)
-            held = HeldPublish(
+            held = TxPublish(
                 message.route, message.header, message.body, message.mandatory, message.is_special, *pinned
             )
             self._account_memory(self.tx.hold(held))
@@ -386,29 +386,29 @@ class Channel:
             tx.on_all_sent()
 
         tx.await_confirms(len(tx.publishes), published)
-        self._send_held(tx)
+        self._send_tx_publishes(tx)
 
-    def _send_held(self, tx: Transaction) -> None:
+    def _send_tx_publishes(self, tx: Transaction) -> None:
         time_slice = self.connection.broker.slice
         while tx.publishes:
             if time_slice.is_over:
                 time_slice.defer(
-                    partial(self.connection.call_isolated, self._send_held, tx), self.connection.user
+                    partial(self.connection.call_isolated, self._send_tx_publishes, tx), self.connection.user
                 )
                 return
             publish = tx.take()
             self._account_memory(-publish.size)
-            self._publish_held(tx, publish)
+            self._publish_tx_message(tx, publish)
         if self.tx is tx:
             tx.on_all_sent()
 
-    def _publish_held(self, tx: Transaction, publish: HeldPublish) -> None:
+    def _publish_tx_message(self, tx: Transaction, publish: TxPublish) -> None:
         tx.published += 1
         self.unsequenced += 1
         try:
             # A route stays cached only until permissions change, but it does not cover CC and BCC keys.
             if publish.is_special or publish.route not in self.connection.routes:
-                self.connection.broker.admit_held(self, publish.route, publish.header)
+                self.connection.broker.authorize_tx_publish(self, publish.route, publish.header)
         except AmqpError as exc:
             self.fail(exc.during(*PUBLISH_IDS))
             return

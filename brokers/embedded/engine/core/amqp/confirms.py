@@ -20,25 +20,27 @@ _ACK, _NACK = 80, 120
 class Confirms:
     """The publish sequence of one channel in confirm mode."""
 
-    __slots__ = ("_answered", "_channel", "_head", "published")
+    __slots__ = ("_channel", "_first_unconfirmed", "_out_of_order_ranges", "published")
 
     def __init__(self, channel: int) -> None:
         self.published = 0
         """The last publish sequence number issued. Numbers start at 1."""
         self._channel = channel
-        self._head = 1
-        self._answered: dict[int, int] = {}
+        self._first_unconfirmed = 1
+        self._out_of_order_ranges: dict[int, int] = {}
 
     @property
     def outstanding(self) -> int:
         """The number of unconfirmed messages."""
-        answered = sum(last - first + 1 for first, last in self._answered.items())
-        return self.published - self._head + 1 - answered
+        answered = sum(last - first + 1 for first, last in self._out_of_order_ranges.items())
+        return self.published - self._first_unconfirmed + 1 - answered
 
     def encode_acks(self, first: int, last: int) -> bytes:
         """Mark messages ``first`` to ``last`` as answered and return their ``basic.ack`` frames."""
-        if first == self._head and not self._answered:  # Confirms are usually in order.
-            self._head = last + 1
+        if (
+            first == self._first_unconfirmed and not self._out_of_order_ranges
+        ):  # Confirms are usually in order.
+            self._first_unconfirmed = last + 1
             return _FRAME.pack(
                 FRAME_METHOD, self._channel, 13, CLASS_BASIC, _ACK, last, last > first, FRAME_END
             )
@@ -50,14 +52,14 @@ class Confirms:
 
     def _record(self, first: int, last: int) -> Sequence[tuple[int, bool]]:
         """Record the range and return (delivery tag, multiple) for each method to send."""
-        head = self._head
+        head = self._first_unconfirmed
         if first > head:
-            self._answered[first] = last
+            self._out_of_order_ranges[first] = last
             return [(tag, False) for tag in range(first, last + 1)]
         next_tag = last + 1
-        while next_tag in self._answered:
-            next_tag = self._answered.pop(next_tag) + 1
-        self._head = next_tag
+        while next_tag in self._out_of_order_ranges:
+            next_tag = self._out_of_order_ranges.pop(next_tag) + 1
+        self._first_unconfirmed = next_tag
         return ((last, last > head),)
 
     def _frames(self, method_id: int, answered: Sequence[tuple[int, bool]]) -> bytes:

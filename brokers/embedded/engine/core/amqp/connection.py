@@ -218,7 +218,7 @@ class Connection:
     def is_paused(self) -> bool:
         """True if the socket's owner should stop reading from the socket for now."""
         is_throttled = self.is_throttled and self.state is ConnectionState.RUNNING
-        return self.is_stalled or is_throttled or self._backlog_bytes > self.settings.max_waiting
+        return self.is_stalled or is_throttled or self._backlog_bytes > self.settings.max_backlog_bytes
 
     @property
     def has_waiting_input(self) -> bool:

@@ -110,5 +110,5 @@ class ConnectionSettings:
     max_message_size: int = MAX_MESSAGE_BYTES
     max_consumers: int = 10_000
     """The maximum number of consumers per channel."""
-    max_waiting: int = 1024 * 1024
+    max_backlog_bytes: int = 1024 * 1024
     """The bytes of frames queued behind unanswered methods above which the connection stops reading."""

@@ -40,7 +40,7 @@ def _unimplemented(channel: Channel, method: m.Method) -> None:
 # channel, access, confirm, tx
 
 
-def _second_open(channel: Channel, method: m.ChannelOpen) -> None:
+def _reject_duplicate_open(channel: Channel, method: m.ChannelOpen) -> None:
     raise errors.channel_error("second 'channel.open' seen")
 
 
@@ -62,7 +62,7 @@ def _flow(channel: Channel, method: m.ChannelFlow) -> None:
     channel.send(m.ChannelFlowOk(True))
 
 
-def _access(channel: Channel, method: m.AccessRequest) -> None:
+def _access_request(channel: Channel, method: m.AccessRequest) -> None:
     channel.send(m.AccessRequestOk(1))
 
 
@@ -330,10 +330,10 @@ def _recover(channel: Channel, method: m.BasicRecover | m.BasicRecoverAsync) -> 
 
 
 _HANDLERS: dict[type[m.Method], Callable[[Channel, Any], None]] = {
-    m.ChannelOpen: _second_open,
+    m.ChannelOpen: _reject_duplicate_open,
     m.ChannelClose: _close,
     m.ChannelFlow: _flow,
-    m.AccessRequest: _access,
+    m.AccessRequest: _access_request,
     m.ConfirmSelect: _confirm_select,
     m.TxSelect: _tx_select,
     m.TxCommit: _tx_commit,

@@ -155,7 +155,7 @@ class InputMemory:
     def __init__(self, limit: int = 1 << 30) -> None:
         self.limit = limit
         self.used = 0
-        self._since: dict[Connection, float] = {}
+        self._holding_since: dict[Connection, float] = {}
         """The time since which each connection has continuously held memory."""
 
     def account(self, connection: Connection, delta_bytes: int) -> None:
@@ -166,9 +166,9 @@ class InputMemory:
         self.used += delta_bytes
         connection.memory += delta_bytes
         if connection.memory:
-            self._since.setdefault(connection, connection.now)
+            self._holding_since.setdefault(connection, connection.now)
         else:
-            self._since.pop(connection, None)
+            self._holding_since.pop(connection, None)
         if delta_bytes > 0:
             self.enforce_limit(connection.now, connection)
 
@@ -180,8 +180,11 @@ class InputMemory:
         """
         while self.used > self.limit:
             victim = max(
-                self._since,
-                key=lambda candidate: (candidate.memory * (now - self._since[candidate]), candidate.memory),
+                self._holding_since,
+                key=lambda candidate: (
+                    candidate.memory * (now - self._holding_since[candidate]),
+                    candidate.memory,
+                ),
             )
             error = resource_error(
                 f"unfinished messages and transactions take more than {self.limit} octets of this node's memory, "

@@ -136,7 +136,7 @@ class Broker(Protocol):
     def open(self, connection: Connection, vhost: str, done: CompletionCallback) -> None:
         """Open ``vhost``. Call ``done`` with None, or with 530 NOT_ALLOWED if it is missing or access is denied."""
 
-    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
+    def authorize_tx_publish(self, channel: Channel, route: bytes, header: bytes) -> None:
         """Raise ``AmqpError`` if the permission for a transaction's message was revoked after its publish."""
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:

@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.amqp.unacked import PositionGroups, Unacked
 from brokers.embedded.engine.core.client import Outcome, Target
 
 
-class HeldPublish(NamedTuple):
+class TxPublish(NamedTuple):
     """A ``basic.publish`` that is buffered until the commit."""
 
     route: bytes
@@ -53,7 +53,7 @@ class Transaction:
     def __init__(self) -> None:
         self.published = 0
         """The last publish sequence number issued during a commit. Numbers start at 1."""
-        self.publishes: deque[HeldPublish] = deque()
+        self.publishes: deque[TxPublish] = deque()
         self.size = 0
         """The memory in bytes that is accounted to the buffered publishes."""
         self._settlements: list[tuple[Outcome, list[int]]] = []
@@ -67,13 +67,13 @@ class Transaction:
         """The number of acks, nacks and rejects that wait for the commit."""
         return len(self._tags)
 
-    def hold(self, publish: HeldPublish) -> int:
+    def hold(self, publish: TxPublish) -> int:
         """Buffer a message until the commit, and return its accounted size."""
         self.publishes.append(publish)
         self.size += publish.size
         return publish.size
 
-    def take(self) -> HeldPublish:
+    def take(self) -> TxPublish:
         """Remove and return the next buffered message."""
         publish = self.publishes.popleft()
         self.size -= publish.size
@@ -98,7 +98,7 @@ class Transaction:
 
     def recover(self, unacked: Unacked) -> PositionGroups:
         """Remove and return the unacked deliveries that this transaction has not settled."""
-        return unacked.take_some([tag for tag in unacked if tag not in self._tags])
+        return unacked.take_by_tags([tag for tag in unacked if tag not in self._tags])
 
     def take_settlements(self, unacked: Unacked) -> Iterable[tuple[PositionGroups, Outcome]]:
         """Remove and return the buffered acks, nacks and rejects in order.
@@ -107,7 +107,7 @@ class Transaction:
         """
         pending, self._settlements = self._settlements, []
         self._tags.clear()
-        return [(unacked.take_some(tags), outcome) for outcome, tags in pending]
+        return [(unacked.take_by_tags(tags), outcome) for outcome, tags in pending]
 
     def rollback(self) -> int:
         """Discard all buffered operations, and return the accounted size of the publishes."""

@@ -60,9 +60,9 @@ class Unacked(dict[int, tuple["Consumer", int]]):
         tags: Iterable[int] = range(low, tag + 1)
         if tag - low > 4 * len(self):
             tags = [held_tag for held_tag in self if held_tag <= tag]
-        return self.take_some(tags)
+        return self.take_by_tags(tags)
 
-    def take_some(self, tags: Iterable[int]) -> PositionGroups:
+    def take_by_tags(self, tags: Iterable[int]) -> PositionGroups:
         """Remove and return the deliveries with these ``tags``, ignoring unknown tags."""
         entries = filter(None, map(self.pop, tags, repeat(None)))
         return list(_group_by_consumer(entries).items())

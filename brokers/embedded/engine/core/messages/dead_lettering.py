@@ -47,7 +47,7 @@ X_DEATH = "x-death"
 MAX_COUNT = 2**63 - 1
 """Counts saturate at this value, the largest signed 64-bit integer."""
 
-_long = Struct(">q")
+_INT64 = Struct(">q")
 _size = Struct(">I")
 
 
@@ -67,7 +67,7 @@ class DeadLetter:
 def encode_long_field(name: str, value: int) -> bytes:
     """Encode a table field as a 64-bit integer, which is the type that statically typed clients cast it to."""
     raw = name.encode()
-    return bytes((len(raw),)) + raw + b"l" + _long.pack(value)
+    return bytes((len(raw),)) + raw + b"l" + _INT64.pack(value)
 
 
 def rewrite_header(

@@ -107,16 +107,16 @@ def select(
 class TimeAllowance:
     """A token bucket for CPU time. Overspending is a debt, because one message cannot be searched in parts."""
 
-    MAX_SAVED_S: Final = 1.0
+    MAX_BURST_S: Final = 1.0
     """Unused allowance accumulates for at most this long."""
 
     def __init__(self, now: float) -> None:
-        self._refilled_at = now - self.MAX_SAVED_S
+        self._refilled_at = now - self.MAX_BURST_S
         self._balance = 0.0
 
     def refill(self, now: float, share: float) -> float:
         """Add ``share`` of the time since the last call, and return the seconds that may be spent."""
-        self._balance = min(self._balance + (now - self._refilled_at) * share, self.MAX_SAVED_S * share)
+        self._balance = min(self._balance + (now - self._refilled_at) * share, self.MAX_BURST_S * share)
         self._refilled_at = now
         return self._balance
 

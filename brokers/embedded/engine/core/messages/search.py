@@ -286,7 +286,9 @@ def _examine_json(terms: list[Term], body: bytes) -> SearchResult:
     if len(body) > MAX_JSON_BYTES:
         return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
     try:
-        content = json.loads(body, parse_int=str, parse_float=_spellings, object_pairs_hook=_merge_duplicates)
+        content = json.loads(
+            body, parse_int=str, parse_float=_number_notations, object_pairs_hook=_merge_duplicates
+        )
         return SearchResult(all(term.matches_field(content) for term in terms))
     except RecursionError:
         return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
@@ -294,7 +296,7 @@ def _examine_json(terms: list[Term], body: bytes) -> SearchResult:
         return NO_MATCH
 
 
-def _spellings(number: str) -> list[str]:
+def _number_notations(number: str) -> list[str]:
     """Return a number as written and in its shortest form, so that both 19.90 and 19.9 find 19.90."""
     return [number, repr(float(number))]
 

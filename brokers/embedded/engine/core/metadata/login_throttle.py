@@ -12,13 +12,13 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from ipaddress import IPv6Address, IPv6Network, ip_address
 
-FREE_FAILURES = 5
+FAILURES_BEFORE_DELAY = 5
 FIRST_DELAY_S = 0.25
-"""The delay after ``FREE_FAILURES``. Each further failure doubles it."""
+"""The delay after ``FAILURES_BEFORE_DELAY``. Each further failure doubles it."""
 MAX_DELAY_S = 4.0
 MAX_WAIT_S = 8.0
 """An attempt that would wait longer is refused. The handshake times out after 10 s."""
-FORGET_AFTER_S = 300.0
+FAILURE_TTL_S = 300.0
 MAX_USERS_PER_SOURCE = 3
 """Further user names from the same address share one failure count, which limits guessing across many accounts."""
 MAX_KEYS = 10_000
@@ -46,7 +46,7 @@ class _Failures:
     """The earliest time at which the next login attempt may be answered."""
 
     def has_expired(self, now: float) -> bool:
-        return now - self.free_at > FORGET_AFTER_S
+        return now - self.free_at > FAILURE_TTL_S
 
 
 class LoginThrottle:
@@ -84,7 +84,7 @@ class LoginThrottle:
             return wait
         failures = self._known_users.get((user, source)) or self._get_failures(user, source, now)
         failures.count = 1 if failures.has_expired(now) else failures.count + 1
-        excess = failures.count - FREE_FAILURES
+        excess = failures.count - FAILURES_BEFORE_DELAY
         penalty = 0.0 if excess < 0 else min(MAX_DELAY_S, FIRST_DELAY_S * 2.0 ** min(excess, 16))
         failures.free_at = now + wait + penalty
         return wait

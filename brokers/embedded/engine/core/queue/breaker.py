@@ -18,7 +18,7 @@ MAX_POISON_MESSAGES: Final = 16
 
 
 @dataclass(slots=True)
-class _Round:
+class _OutcomeBatch:
     """The outcomes that arrived in one event loop iteration."""
 
     total: int = 0
@@ -41,8 +41,8 @@ class FailureWindow:
     def __init__(self, rules: BreakerRules, poison: Sequence[int] = ()) -> None:
         self._rules = rules
         self._poison = poison
-        self._rounds: deque[_Round] = deque()
-        self._current = _Round()
+        self._batches: deque[_OutcomeBatch] = deque()
+        self._current = _OutcomeBatch()
         self._total = self._failed = 0
         self._failures_by_position: Counter[int] = Counter()
 
@@ -69,19 +69,19 @@ class FailureWindow:
         latest, rules = self._current, self._rules
         if not latest.total:
             return False
-        self._current = _Round()
-        self._rounds.append(latest)
+        self._current = _OutcomeBatch()
+        self._batches.append(latest)
         self._total += latest.total
         self._failed += latest.failed
         self._failures_by_position.update(latest.positions)
-        while self._total - self._rounds[0].total >= rules.window:
-            self._drop(self._rounds.popleft())
+        while self._total - self._batches[0].total >= rules.window:
+            self._drop(self._batches.popleft())
         if self._failed * 100 <= rules.threshold * self._total:
             return False
         failed, total = self._sample()
         return failed > 1 and total >= rules.min_deliveries and failed * 100 > rules.threshold * total
 
-    def _drop(self, oldest: _Round) -> None:
+    def _drop(self, oldest: _OutcomeBatch) -> None:
         self._total -= oldest.total
         self._failed -= oldest.failed
         for position in oldest.positions:
@@ -121,7 +121,7 @@ class Probes:
         self._failed_since_success: set[int] | None = None
         """The first two messages that have failed since the last successful probe. None until a probe succeeds."""
         self._backoff_step = failed_count
-        self._score = 0
+        self._net_successes = 0
         self._next_delay_ms: int | None = self._backoff_ms
         """Set by an outcome, until ``advance`` supplies the time."""
         self.next_at = now
@@ -133,7 +133,7 @@ class Probes:
 
     @property
     def has_recovered(self) -> bool:
-        return self._score >= self._rules.probes
+        return self._net_successes >= self._rules.probes
 
     @property
     def is_consumer_healthy(self) -> bool:
@@ -174,11 +174,11 @@ class Probes:
             return
         if is_success:
             self._failed_since_success = set()
-            self._score += 1
+            self._net_successes += 1
             self._backoff_step = 0
             return
         # One poison message among good ones delays the recovery, but does not restart it.
-        self._score = max(0, self._score - 1)
+        self._net_successes = max(0, self._net_successes - 1)
         if self._failed_since_success is not None and self.is_consumer_healthy:
             self._failed_since_success.add(position)
         self.failed_count += 1

@@ -31,7 +31,7 @@ class ConsumerState:
     no_ack: bool = False
     exclusive: bool = False
     priority: int = 0
-    is_windowed: bool = False
+    has_socket_credit: bool = False
     """Whether credit is replenished as the socket drains, instead of by acknowledgments."""
     is_stopped: bool = False
     """True if the consumer only holds unacked messages and gets no more, as after basic.get or basic.cancel."""
@@ -65,7 +65,7 @@ class Consumers:
     def __init__(self) -> None:
         self.is_single_active = False
         """Single active consumer mode: only the earliest consumer receives messages."""
-        self.is_ranked = False
+        self.preempts_by_priority = False
         """Whether a higher-priority consumer takes over once the active one has no unacked messages."""
         self._last_served: ConsumerState | None = None
         self._resumed: dict[ConsumerState, None] = {}
@@ -158,14 +158,16 @@ class Consumers:
 
     @property
     def first(self) -> ConsumerState | None:
-        """The earliest consumer, restricted to the highest priority if ``is_ranked`` is set."""
+        """The earliest consumer, restricted to the highest priority if ``preempts_by_priority`` is set."""
         if not self._is_sorted:
             self._members = OrderedDict.fromkeys(sorted(self._members, key=lambda consumer: consumer.order))
             self._is_sorted = True
         if self._first is None and self._members:
             members = iter(self._members)
             self._first = (
-                max(members, key=lambda consumer: consumer.priority) if self.is_ranked else next(members)
+                max(members, key=lambda consumer: consumer.priority)
+                if self.preempts_by_priority
+                else next(members)
             )
         return self._first
 

@@ -49,20 +49,20 @@ class UnreadyBytes:
         """
         self.uncounted: IntervalSet | None = None
         """The messages that a recount of the ready bytes has yet to read. None if no recount has started."""
-        self._unexplained = 0
+        self._remaining_estimate = 0
 
     def start_recount(self, ready: IntervalSet, estimate: int) -> None:
         """Start comparing ``estimate`` with the real size of the ``ready`` messages."""
-        self.uncounted, self._unexplained = ready, estimate
+        self.uncounted, self._remaining_estimate = ready, estimate
         self.overestimate = 0 if ready else estimate
 
     def recount(self, first: int, sizes: list[int]) -> None:
         """Report the sizes of the messages from position ``first`` on to the recount in progress."""
         if self.uncounted:
             for low, high in self.uncounted.remove(first, first + len(sizes)):
-                self._unexplained -= sum(sizes[low - first : high - first])
+                self._remaining_estimate -= sum(sizes[low - first : high - first])
             if not self.uncounted:
-                self.overestimate = max(0, self._unexplained)
+                self.overestimate = max(0, self._remaining_estimate)
 
     def discard_recount(self) -> None:
         self.uncounted, self.overestimate = None, 0
@@ -123,7 +123,7 @@ class Dispatcher:
         """Positions of the messages that are delivered and still unacked."""
         self.parked = IntervalSet()
         """Positions of messages that are withheld until a retry is due or their delivery count is committed."""
-        self.bound_for_back = IntervalSet()
+        self.pending_requeues_to_back = IntervalSet()
         """Positions of the parked messages that ``unpark`` requeues at the back of the queue."""
         self.settling = IntervalSet()
         """Positions of messages whose removal or dead-lettering is proposed but not yet committed."""
@@ -231,7 +231,7 @@ class Dispatcher:
 
     def on_enqueued(self, base: int) -> None:
         """Prepare to deliver the batch that was just applied at position ``base``."""
-        self._ready.update_lanes(base)
+        self._ready.update_priority_levels(base)
 
     def attach(self, consumer: ConsumerState, outstanding: Iterable[Run] = ()) -> list[Run]:
         """Attach or reattach a consumer that holds ``outstanding`` from an earlier leader (see ``claim``).
@@ -332,7 +332,7 @@ class Dispatcher:
                 self.unready.add(*run)
         if self.groups is not None:
             self.groups.on_taken(first, end)
-        self.bound_for_back.remove(first, end)
+        self.pending_requeues_to_back.remove(first, end)
         return removed + self.parked.remove(first, end)
 
     def on_committed(self, ranges: Iterable[Run], body_bytes: int = 0) -> None:
@@ -359,7 +359,7 @@ class Dispatcher:
     def unpark(self, ranges: Iterable[Run]) -> None:
         """Make the messages in ``ranges`` that ``park`` withheld ready for delivery again."""
         for run in ranges:
-            for first, end in self.bound_for_back.remove(*run):
+            for first, end in self.pending_requeues_to_back.remove(*run):
                 self.parked.remove(first, end)
                 self._make_ready(first, end, to_back=True)
             for subrun in self.parked.remove(*run):
@@ -469,14 +469,14 @@ class Dispatcher:
             ready_run = select(ceiling)
             if ready_run is None:
                 return None
-            lane, first, end, redelivered = ready_run
+            level, first, end, redelivered = ready_run
             if end - first <= limit and self.check_expiry is None:
                 return ready_run
             end = min(end, first + limit)
             is_expired = False
             if self.check_expiry is not None:
                 end, is_expired = self.check_expiry(first, end)
-            ready_run = ReadyRun(lane, first, end, redelivered)
+            ready_run = ReadyRun(level, first, end, redelivered)
             if not is_expired:
                 return ready_run
             self.expired.append(self._drop(ready_run))

@@ -26,30 +26,30 @@ PUBLISH_KINDS = (PUBLISH, KEYED)
 BULK_KINDS = (*PUBLISH_KINDS, MOVE, JOURNAL)
 """The entry kinds that hold messages or their traces. A state can be computed from their heads alone."""
 
-_stamp = Struct(">BQI")
-_batch = Struct(">QQIHI")
-_publish_head = Struct(">xQIQQIHI")
-"""``_stamp`` without the entry kind, and ``_batch``."""
-_settle = Struct(">BBqI")
-_return = Struct(">BiQI")
-_retry_delay = Struct(">QQ")
-_dead = Struct(">BBQI")
-_retry = Struct(">BQI")
-_watermark = Struct(">BQ")
-_message = Struct(">HI")
+_STAMP_HEADER = Struct(">BQI")
+_BATCH_HEADER = Struct(">QQIHI")
+_PUBLISH_HEADER = Struct(">xQIQQIHI")
+"""``_STAMP_HEADER`` without the entry kind, and ``_BATCH_HEADER``."""
+_SETTLE_HEADER = Struct(">BBqI")
+_RETURN_HEADER = Struct(">BiQI")
+_RETRY_DELAY = Struct(">QQ")
+_DEAD_HEADER = Struct(">BBQI")
+_RETRY_HEADER = Struct(">BQI")
+_WATERMARK_ENTRY = Struct(">BQ")
+_MESSAGE_HEADER = Struct(">HI")
 _key = Struct(">I16sQQQ")
-_count = Struct(">I")
-_identity = Struct(">QQB")
+_COUNT = Struct(">I")
+_BATCH_IDENTITY = Struct(">QQB")
 
-MESSAGE_PREFIX = _message.size
+MESSAGE_PREFIX = _MESSAGE_HEADER.size
 MAX_DELIVERY_LIMIT = 2**31 - 1
 """The highest delivery limit that an entry can encode."""
 MESSAGE_OVERHEAD_BYTES = 64
 """The approximate size of a message excluding its body."""
 ZERO_COPY_BYTES = 1 << 20
 """Data larger than this is passed as a memoryview, because copying it would be too slow."""
-BATCH_OFFSET = _stamp.size
-TABLE_OFFSET = _stamp.size + _batch.size
+BATCH_OFFSET = _STAMP_HEADER.size
+TABLE_OFFSET = _STAMP_HEADER.size + _BATCH_HEADER.size
 HIGH_PRIORITY_FLAG = 0x0002
 """Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
 
@@ -119,7 +119,7 @@ class DeduplicationKey(NamedTuple):
 
 def message_prefix(route: bytes, header: bytes) -> bytes:
     """Return the length prefix that precedes a message's route, header and body in a batch."""
-    return _message.pack(len(route), len(header))
+    return _MESSAGE_HEADER.pack(len(route), len(header))
 
 
 def encode_batch(
@@ -131,7 +131,9 @@ def encode_batch(
     ``PublishHead``.
     """
     count = len(ends)
-    head = _stamp.pack(PUBLISH, 0, count) + _batch.pack(origin, serial, count, flags, body_bytes)
+    head = _STAMP_HEADER.pack(PUBLISH, 0, count) + _BATCH_HEADER.pack(
+        origin, serial, count, flags, body_bytes
+    )
     return b"".join((head, pack(f">{count}I", *ends), *parts))
 
 
@@ -149,24 +151,24 @@ def encode_publish(
     """
     if accepted is None:
         accepted = batch_identity(batch)[2]
-    head = _stamp.pack(KEYED if keys else PUBLISH, stamp, accepted)
+    head = _STAMP_HEADER.pack(KEYED if keys else PUBLISH, stamp, accepted)
     if has_high_priority:
-        origin, serial, count, flags, body_bytes = _batch.unpack_from(batch, BATCH_OFFSET)
-        head += _batch.pack(origin, serial, count, flags | HIGH_PRIORITY_FLAG, body_bytes)
+        origin, serial, count, flags, body_bytes = _BATCH_HEADER.unpack_from(batch, BATCH_OFFSET)
+        head += _BATCH_HEADER.pack(origin, serial, count, flags | HIGH_PRIORITY_FLAG, body_bytes)
     entry = BytesIO(batch)
     del batch
     entry.write(head)
     if keys:
         entry.seek(0, SEEK_END)
         entry.writelines([_key.pack(*key) for key in keys])
-        entry.write(_count.pack(len(keys)))
+        entry.write(_COUNT.pack(len(keys)))
     return entry.getvalue()
 
 
 def decode_keys(payload: bytes) -> Iterator[DeduplicationKey]:
     """Return the deduplication keys that are stored in a publish entry of kind ``KEYED``."""
-    end = len(payload) - _count.size
-    start = end - _key.size * _count.unpack_from(payload, end)[0]
+    end = len(payload) - _COUNT.size
+    start = end - _key.size * _COUNT.unpack_from(payload, end)[0]
     return map(DeduplicationKey._make, _key.iter_unpack(memoryview(payload)[start:end]))
 
 
@@ -174,31 +176,31 @@ def strip_messages(payload: bytes) -> bytes:
     """Return the *head* of an entry in ``BULK_KINDS``: its fixed-size header and its deduplication keys."""
     if payload[0] != KEYED:
         return payload[:TABLE_OFFSET]
-    end = len(payload) - _count.size
-    return payload[:TABLE_OFFSET] + payload[end - _key.size * _count.unpack_from(payload, end)[0] :]
+    end = len(payload) - _COUNT.size
+    return payload[:TABLE_OFFSET] + payload[end - _key.size * _COUNT.unpack_from(payload, end)[0] :]
 
 
 def batch_identity(batch: bytes) -> tuple[int, int, int]:
     """Return (sender ID, batch sequence number, message count) of a batch of published messages."""
-    origin, serial, count, _, _ = _batch.unpack_from(batch, BATCH_OFFSET)
+    origin, serial, count, _, _ = _BATCH_HEADER.unpack_from(batch, BATCH_OFFSET)
     return origin, serial, count
 
 
 def batch_flags(batch: bytes) -> int:
     """Return the union of the property flags of a batch's messages (see ``PublishHead``)."""
-    flags: int = _batch.unpack_from(batch, BATCH_OFFSET)[3]
+    flags: int = _BATCH_HEADER.unpack_from(batch, BATCH_OFFSET)[3]
     return flags
 
 
 def renumber_batch(batch: bytes, origin: int, serial: int) -> bytes:
     """Return a copy of the batch with a different sender ID (``origin``) and sequence number (``serial``)."""
-    identity = _batch.pack(origin, serial, *_batch.unpack_from(batch, BATCH_OFFSET)[2:])
+    identity = _BATCH_HEADER.pack(origin, serial, *_BATCH_HEADER.unpack_from(batch, BATCH_OFFSET)[2:])
     return batch[:BATCH_OFFSET] + identity + batch[TABLE_OFFSET:]
 
 
 def publish_head(payload: bytes) -> PublishHead:
     """Decode the header of a publish entry."""
-    return PublishHead(*_publish_head.unpack_from(payload))
+    return PublishHead(*_PUBLISH_HEADER.unpack_from(payload))
 
 
 class EntryMessages:
@@ -208,7 +210,7 @@ class EntryMessages:
 
     def __init__(self, payload: bytes) -> None:
         self.payload = payload
-        head: tuple[int, ...] = _publish_head.unpack_from(payload)
+        head: tuple[int, ...] = _PUBLISH_HEADER.unpack_from(payload)
         self.stamp, _, _, _, self.count, self.flags, _ = head
         self.ends: tuple[int, ...] = unpack_from(f">{self.count}I", payload, TABLE_OFFSET)
         self.start = TABLE_OFFSET + 4 * self.count
@@ -243,7 +245,7 @@ class EntryMessages:
         pairs = []
         payload, offset = self.payload, self.start
         for stop in self.ends[:end]:
-            route_length, header_length = _message.unpack_from(payload, offset)
+            route_length, header_length = _MESSAGE_HEADER.unpack_from(payload, offset)
             route = offset + MESSAGE_PREFIX
             header = route + route_length
             pairs.append((payload[route:header], payload[header : header + header_length]))
@@ -255,7 +257,7 @@ class EntryMessages:
         sizes = []
         offset = self.ends[first - 1] if first else 0
         for stop in self.ends[first:end]:
-            route, header = _message.unpack_from(self.payload, self.start + offset)
+            route, header = _MESSAGE_HEADER.unpack_from(self.payload, self.start + offset)
             sizes.append(stop - offset - MESSAGE_PREFIX - route - header)
             offset = stop
         return sizes
@@ -272,7 +274,9 @@ def encode_move(stamp: int, flags: int, span: Run, pieces: Sequence[tuple[int, l
     for _, end_offsets, data in pieces:
         ends += [size + stop for stop in end_offsets]
         size += len(data)
-    head = _stamp.pack(MOVE, stamp, len(ends)) + _batch.pack(*span, len(ends), flags, len(pieces))
+    head = _STAMP_HEADER.pack(MOVE, stamp, len(ends)) + _BATCH_HEADER.pack(
+        *span, len(ends), flags, len(pieces)
+    )
     runs = [(first, first + len(end_offsets)) for first, end_offsets, _ in pieces]
     table = Struct(f">{len(ends)}I").pack(*ends)
     return b"".join((head, table, *(data for _, _, data in pieces), encode_runs(runs)))
@@ -280,7 +284,7 @@ def encode_move(stamp: int, flags: int, span: Run, pieces: Sequence[tuple[int, l
 
 def decode_move(payload: bytes) -> tuple[Run, list[tuple[int, int, int]]]:
     """Return the position range that a compaction entry covers, and its messages as (first, end, size in bytes)."""
-    low, high, _, _, count = _batch.unpack_from(payload, BATCH_OFFSET)
+    low, high, _, _, count = _BATCH_HEADER.unpack_from(payload, BATCH_OFFSET)
     ends = EntryMessages(payload).ends
     runs, slot, base_offset = [], 0, 0
     for first, end in decode_runs(payload, len(payload) - 16 * count, count):
@@ -299,7 +303,7 @@ def split_messages(ends: Sequence[int], data: bytes) -> list[tuple[bytes, bytes,
     """Return (route, header, body) for each message from ``EntryMessages.slice`` or ``view``."""
     messages = []
     start = 0
-    unpack = _message.unpack_from
+    unpack = _MESSAGE_HEADER.unpack_from
     for end in ends:
         route_length, header_length = unpack(data, start)
         route = start + MESSAGE_PREFIX
@@ -334,7 +338,7 @@ def map_headers(
 
 def encode_settle(outcome: SettleOutcome, runs: Sequence[Run], body_bytes: int = -1) -> bytes:
     """Encode an entry that removes messages. ``body_bytes`` is their total body size, or -1 if not tracked."""
-    return _settle.pack(SETTLE, outcome, body_bytes, len(runs)) + encode_runs(runs)
+    return _SETTLE_HEADER.pack(SETTLE, outcome, body_bytes, len(runs)) + encode_runs(runs)
 
 
 def encode_return(
@@ -349,25 +353,27 @@ def encode_return(
     if limit is None or limit > MAX_DELIVERY_LIMIT:
         limit = -1
     if delay is None:
-        return _return.pack(RETURN, limit, stamp, len(runs)) + encode_runs(runs)
+        return _RETURN_HEADER.pack(RETURN, limit, stamp, len(runs)) + encode_runs(runs)
     return (
-        _return.pack(DELAYED_RETURN, limit, stamp, len(runs)) + encode_runs(runs) + _retry_delay.pack(*delay)
+        _RETURN_HEADER.pack(DELAYED_RETURN, limit, stamp, len(runs))
+        + encode_runs(runs)
+        + _RETRY_DELAY.pack(*delay)
     )
 
 
 def encode_dead(outcome: SettleOutcome, stamp: int, runs: Sequence[Run]) -> bytes:
     """Encode an entry that marks messages for dead-lettering at ``stamp``, to be settled with ``outcome``."""
-    return _dead.pack(DEAD, outcome, stamp, len(runs)) + encode_runs(runs)
+    return _DEAD_HEADER.pack(DEAD, outcome, stamp, len(runs)) + encode_runs(runs)
 
 
 def encode_retry(due: int, runs: Sequence[Run]) -> bytes:
     """Encode an entry that schedules rejected messages for redelivery at ``due`` (Unix ms)."""
-    return _retry.pack(RETRY, due, len(runs)) + encode_runs(runs)
+    return _RETRY_HEADER.pack(RETRY, due, len(runs)) + encode_runs(runs)
 
 
 def encode_watermark(position: int) -> bytes:
     """Encode an entry that allows the delivery of the messages below ``position``."""
-    return _watermark.pack(WATERMARK, position)
+    return _WATERMARK_ENTRY.pack(WATERMARK, position)
 
 
 def encode_close(reason: str) -> bytes:
@@ -388,19 +394,19 @@ def decode_runs(data: bytes | memoryview, offset: int, count: int) -> list[Run]:
 
 def decode_settle(payload: bytes) -> tuple[SettleOutcome, int, list[Run]]:
     """Return (outcome, body bytes, position ranges) of a log entry that removes messages."""
-    _, outcome, body_bytes, count = _settle.unpack_from(payload)
-    return SettleOutcome(outcome), body_bytes, decode_runs(payload, _settle.size, count)
+    _, outcome, body_bytes, count = _SETTLE_HEADER.unpack_from(payload)
+    return SettleOutcome(outcome), body_bytes, decode_runs(payload, _SETTLE_HEADER.size, count)
 
 
 def decode_return(payload: bytes) -> tuple[int | None, int, list[Run]]:
     """Return (delivery limit, timestamp, position ranges) of a log entry that requeues messages."""
-    _, limit, stamp, count = _return.unpack_from(payload)
-    return (None if limit < 0 else limit), stamp, decode_runs(payload, _return.size, count)
+    _, limit, stamp, count = _RETURN_HEADER.unpack_from(payload)
+    return (None if limit < 0 else limit), stamp, decode_runs(payload, _RETURN_HEADER.size, count)
 
 
 def decode_retry_delay(payload: bytes) -> RetryDelay:
     """Return the delay in an entry of kind ``DELAYED_RETURN``. ``decode_return`` reads the other fields."""
-    return RetryDelay(*_retry_delay.unpack_from(payload, len(payload) - _retry_delay.size))
+    return RetryDelay(*_RETRY_DELAY.unpack_from(payload, len(payload) - _RETRY_DELAY.size))
 
 
 def decode_close(payload: bytes) -> str:
@@ -410,18 +416,18 @@ def decode_close(payload: bytes) -> str:
 
 def decode_dead(payload: bytes) -> tuple[SettleOutcome, int, list[Run]]:
     """Return (outcome, timestamp, position ranges) of a log entry that marks messages for dead-lettering."""
-    _, outcome, stamp, count = _dead.unpack_from(payload)
-    return SettleOutcome(outcome), stamp, decode_runs(payload, _dead.size, count)
+    _, outcome, stamp, count = _DEAD_HEADER.unpack_from(payload)
+    return SettleOutcome(outcome), stamp, decode_runs(payload, _DEAD_HEADER.size, count)
 
 
 def decode_retry(payload: bytes) -> tuple[int, list[Run]]:
     """Return (due time, position ranges) of a log entry that schedules messages for a retry."""
-    _, due, count = _retry.unpack_from(payload)
-    return due, decode_runs(payload, _retry.size, count)
+    _, due, count = _RETRY_HEADER.unpack_from(payload)
+    return due, decode_runs(payload, _RETRY_HEADER.size, count)
 
 
 def decode_watermark(payload: bytes) -> int:
-    position: int = _watermark.unpack_from(payload)[1]
+    position: int = _WATERMARK_ENTRY.unpack_from(payload)[1]
     return position
 
 
@@ -429,7 +435,7 @@ def extend_checksum(checksum: int, entry: Entry) -> int:
     """Return the checksum of a log that ends with ``entry``, given the ``checksum`` of all earlier entries.
 
     It identifies a history. Index and term do not, because both are used again after a rollback of the data.
-    It covers only the bytes that a stand-in has too (see ``salvage``), so all replicas compute the same value.
+    It covers only the bytes that a placeholder has too (see ``salvage``), so all replicas compute the same value.
     """
     payload = entry.payload
     if entry.kind == KIND_DATA:
@@ -437,4 +443,4 @@ def extend_checksum(checksum: int, entry: Entry) -> int:
             payload = payload[1:TABLE_OFFSET]  # The time, the sender and the batch number identify it.
         elif payload[0] in (MOVE, JOURNAL, WATERMARK):
             payload = b""
-    return crc32(payload, crc32(_identity.pack(entry.index, entry.term, entry.kind), checksum))
+    return crc32(payload, crc32(_BATCH_IDENTITY.pack(entry.index, entry.term, entry.kind), checksum))

@@ -72,7 +72,7 @@ def _name_of_value(value: bytes) -> bytes | None:
 class _Block:
     """The keys of ``BLOCK_MESSAGES`` consecutive positions."""
 
-    __slots__ = ("keys", "settles_until_review")
+    __slots__ = ("keys", "settlements_until_compaction")
 
     def __init__(self) -> None:
         self.keys: array[int] | dict[int, int] | int = array("q", bytes(8 * BLOCK_MESSAGES))
@@ -81,7 +81,7 @@ class _Block:
         An array has one key per position. A dict has the keys of only the unsettled messages, by position. An int
         is the key that all messages of the block share.
         """
-        self.settles_until_review = 1
+        self.settlements_until_compaction = 1
 
 
 class GroupIndex:
@@ -126,7 +126,7 @@ class GroupIndex:
             start += len(part)
             self.end += len(part)
             if offset + len(part) == BLOCK_MESSAGES:
-                self._review(number)
+                self._compact_block(number)
 
     def read_next_entry(
         self, next_position: int, locate: Callable[[int], Location], read: Callable[[int], EntryMessages]
@@ -135,7 +135,7 @@ class GroupIndex:
         last_block = self.end // BLOCK_MESSAGES
         self.end = self._settled.next_gap(self.end, next_position)[0]
         if self.end // BLOCK_MESSAGES > last_block and last_block in self._blocks:
-            self._review(last_block)
+            self._compact_block(last_block)
         if self.end >= next_position:
             return 0
         entry, base, size = locate(self.end)
@@ -189,11 +189,11 @@ class GroupIndex:
         ):
             block = self._blocks.get(number)
             if block is not None:
-                block.settles_until_review -= end - first
-                if block.settles_until_review <= 0:
-                    self._review(number)
+                block.settlements_until_compaction -= end - first
+                if block.settlements_until_compaction <= 0:
+                    self._compact_block(number)
 
-    def _review(self, number: int) -> None:
+    def _compact_block(self, number: int) -> None:
         """Drop or compress a block, so that memory use is proportional to the unsettled messages."""
         block, base = self._blocks[number], number * BLOCK_MESSAGES
         unsettled = list(self._settled.gaps(base, base + BLOCK_MESSAGES))
@@ -201,7 +201,9 @@ class GroupIndex:
         if not count:
             del self._blocks[number]
             return
-        block.settles_until_review = count - MAX_SPARSE_MESSAGES if count > MAX_SPARSE_MESSAGES else count
+        block.settlements_until_compaction = (
+            count - MAX_SPARSE_MESSAGES if count > MAX_SPARSE_MESSAGES else count
+        )
         keys = block.keys
         if not isinstance(keys, array) or self.end < base + BLOCK_MESSAGES:
             return

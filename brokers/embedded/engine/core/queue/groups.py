@@ -23,7 +23,7 @@ MAX_WORK_PER_ITERATION: Final = 8192
 """Approximate number of messages that one queue examines per event loop iteration."""
 STEP_MESSAGES: Final = 256
 """The number of messages that are examined in one step."""
-STEP_WORK: Final = 16
+STEP_COST: Final = 16
 """The fixed cost of a step, in the unit of ``MAX_WORK_PER_ITERATION``."""
 YIELD_AFTER_REQUEUES: Final = 2
 """After this many requeues of a group's head, other groups go first, so that it cannot monopolize a consumer."""
@@ -34,16 +34,16 @@ MAX_SKIPPED_GROUPS: Final = 256
 """The number of groups in skipped blocks. Each group later searches these blocks for its own messages."""
 
 
-class _Waiting:
+class _GroupBacklog:
     """The positions behind a group's head, in ascending order. Some may have left the queue."""
 
-    __slots__ = ("_bounds", "_start", "includes_others")
+    __slots__ = ("_bounds", "_start", "has_other_groups")
 
     def __init__(self, first: int, end: int) -> None:
         self._bounds = array("q", (first, end))
         """first, end, first, end, ... from index ``_start`` on."""
         self._start = 0
-        self.includes_others = False
+        self.has_other_groups = False
         """True if the ranges also contain messages of other groups."""
 
     def append(self, first: int, end: int, settled: IntervalSet) -> None:
@@ -67,7 +67,7 @@ class _Waiting:
         bounds = self._bounds
         while (start := self._start) < len(bounds):
             first, end = bounds[start], bounds[start + 1]
-            position = index.find(key, first, end) if self.includes_others else first
+            position = index.find(key, first, end) if self.has_other_groups else first
             if position is None or position + 1 == end:
                 self._move_start(start + 2)
             else:
@@ -131,9 +131,9 @@ class GroupScheduler:
         """The position of the head, by group key."""
         self._head_keys: dict[int, int] = {}
         """The inverse of ``_heads``."""
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _GroupBacklog] = {}
         self._deliverable = IntervalSet()
-        self._back = RequeuedToBack()
+        self._requeued_to_back = RequeuedToBack()
         """Deliverable messages that were requeued behind the other ready messages."""
         self._removed: deque[Run] = deque()
         self._returned: deque[tuple[int, int, bool]] = deque()
@@ -159,7 +159,7 @@ class GroupScheduler:
     def on_taken(self, first: int, end: int) -> None:
         """Record that the messages at positions [first, end) are no longer ready."""
         self._deliverable.remove(first, end)
-        self._back.positions.remove(first, end)
+        self._requeued_to_back.positions.remove(first, end)
 
     def on_claimed(self, first: int, end: int) -> None:
         """Record that a consumer reported the messages at positions [first, end) as unacked."""
@@ -186,26 +186,26 @@ class GroupScheduler:
             return None
         while True:
             run = next(self._deliverable.runs(), None)
-            requeued = self._back.peek()
+            requeued = self._requeued_to_back.peek()
             if requeued is not None and (self._cursor if run is None else run[0]) >= requeued[0]:
                 return requeued[1:]
             if run is not None:
                 return run if requeued is None else (run[0], min(run[1], requeued[0]))
-            if self._cursor >= self._state.next_position or not self._can_work():
+            if self._cursor >= self._state.next_position or not self._has_work_budget():
                 return None
             self._scan()
 
-    def _can_work(self) -> bool:
+    def _has_work_budget(self) -> bool:
         # Each iteration takes at least one step, however slow the machine is.
         has_started = self._work_left < MAX_WORK_PER_ITERATION
         self.is_behind = self._work_left <= 0 or (has_started and self._is_out_of_time())
-        self._work_left -= STEP_WORK
+        self._work_left -= STEP_COST
         return not self.is_behind
 
     def _process_changes(self) -> bool:
         """Process the recorded changes within the work limit. Return whether none remain."""
         while self._claimed or self._returned or self._removed:
-            if not self._can_work():
+            if not self._has_work_budget():
                 return False
             if self._claimed:
                 self._inherit(*self._claimed.popleft())
@@ -248,7 +248,7 @@ class GroupScheduler:
                 if not self._inherited_counts[key]:
                     del self._inherited_counts[key]
                     if key in self._heads and self._heads[key] != position:
-                        self._offer(self._heads[key], key)
+                        self._mark_deliverable(self._heads[key], key)
 
     def _process_returned(self, first: int, end: int, to_back: bool) -> None:
         self._work_left -= 8 * (end - first)
@@ -262,7 +262,7 @@ class GroupScheduler:
             boundary = state.next_position if to_back else None
             if not to_back and key != NO_GROUP and state.counts.get(position, 0) >= YIELD_AFTER_REQUEUES:
                 boundary = min(self._cursor + 1, state.next_position)
-            self._offer(position, key, boundary)
+            self._mark_deliverable(position, key, boundary)
 
     def _process_removed(self) -> None:
         removed, heads, head_keys = self._removed, self._heads, self._head_keys
@@ -294,9 +294,9 @@ class GroupScheduler:
         if position in state.settled or position in state.dying:
             self._removed.append((position, position + 1))
         else:
-            self._offer(position, key)
+            self._mark_deliverable(position, key)
 
-    def _offer(self, position: int, key: int, boundary: int | None = None) -> None:
+    def _mark_deliverable(self, position: int, key: int, boundary: int | None = None) -> None:
         """Make the message at ``position`` deliverable if it is ready. It must be a head or have no group.
 
         With ``boundary``, it is delivered after the messages below that position.
@@ -304,13 +304,13 @@ class GroupScheduler:
         state = self._state
         if key in self._inherited_counts or position in state.dying or position in state.settled:
             return
-        for positions in (*self._unready, self._back.positions):
+        for positions in (*self._unready, self._requeued_to_back.positions):
             if position in positions:
                 return
         if boundary is None:
             self._deliverable.add(position, position + 1)
         elif position not in self._deliverable:
-            self._back.add(boundary, position, position + 1)
+            self._requeued_to_back.add(boundary, position, position + 1)
 
     def _scan(self) -> None:
         """Advance the cursor by one step."""
@@ -376,7 +376,7 @@ class GroupScheduler:
         self._work_left -= len(skipped)
         for key in skipped:
             self._add_waiting(key, first, end)
-            self._waiting[key].includes_others = True
+            self._waiting[key].has_other_groups = True
         self._cursor = end
         return end > first
 
@@ -414,6 +414,6 @@ class GroupScheduler:
     def _add_waiting(self, key: int, first: int, end: int) -> None:
         waiting = self._waiting.get(key)
         if waiting is None:
-            self._waiting[key] = _Waiting(first, end)
+            self._waiting[key] = _GroupBacklog(first, end)
         else:
             waiting.append(first, end, self._state.settled)

@@ -50,7 +50,7 @@ class PositionIndex:
         """Return the size of the index, in groups of similar publish entries."""
         return len(self._bases)
 
-    def start_of_last(self, runs: int) -> int:
+    def start_of_last_runs(self, runs: int) -> int:
         """Return the first message position of the last ``runs`` groups, from 1 to ``len(self)``."""
         return self._bases[-runs]
 

@@ -25,10 +25,10 @@ def downsample(points: list[Point], max_points: int) -> None:
 MARK_INTERVAL_BYTES = 8 << 20
 MARK_INTERVAL_MS = 10_000
 """The log is sampled for retention after this time or after ``MARK_INTERVAL_BYTES``, whichever comes first."""
-MAX_MARKS = 20_000
+MAX_RETENTION_MARKS = 20_000
 
 
-class Mark(NamedTuple):
+class RetentionMark(NamedTuple):
     """A retention sample: by ``stamp`` (Unix ms), ``position`` messages and ``size`` bytes had been published."""
 
     position: int
@@ -36,17 +36,17 @@ class Mark(NamedTuple):
     stamp: int
 
 
-class Marks:
+class RetentionMarks:
     """Periodic samples of a queue's log, which map age and size limits to message positions."""
 
     __slots__ = ("_marks", "total")
 
-    def __init__(self, marks: Iterable[Mark] = (), total: int = 0) -> None:
+    def __init__(self, marks: Iterable[RetentionMark] = (), total: int = 0) -> None:
         self._marks = list(marks)
         self.total = total
         """The total number of bytes ever published."""
 
-    def __iter__(self) -> Iterator[Mark]:
+    def __iter__(self) -> Iterator[RetentionMark]:
         return iter(self._marks)
 
     def __len__(self) -> int:
@@ -60,8 +60,8 @@ class Marks:
             or self.total - last.size >= MARK_INTERVAL_BYTES
             or stamp - last.stamp >= MARK_INTERVAL_MS
         ):
-            self._marks.append(Mark(position, self.total, stamp))
-            downsample(self._marks, MAX_MARKS)
+            self._marks.append(RetentionMark(position, self.total, stamp))
+            downsample(self._marks, MAX_RETENTION_MARKS)
         self.total += size
 
     def keep_from(self, max_bytes: int, max_age: int, now: int) -> int | None:
@@ -80,12 +80,12 @@ class Marks:
         offset = max(by_size, by_age, 1) - 1
         return self._marks[offset].position if self._marks else 0
 
-    def first_after(self, position: int) -> Mark | None:
+    def first_after(self, position: int) -> RetentionMark | None:
         """Return the first retention sample after message ``position``, or None."""
         offset = bisect_right(self._marks, position, key=lambda mark: mark.position)
         return self._marks[offset] if offset < len(self._marks) else None
 
-    def at_time(self, stamp: int) -> Mark | None:
+    def at_time(self, stamp: int) -> RetentionMark | None:
         """Return the last retention sample at or before ``stamp`` (ms), or else the first one.
 
         Return None if there are none.
@@ -111,10 +111,10 @@ class Marks:
         return [value for mark in self._marks for value in mark]
 
     @classmethod
-    def load(cls, ints: list[int], total: int) -> Marks:
+    def load(cls, ints: list[int], total: int) -> RetentionMarks:
         """Deserialize the output of ``to_ints``."""
         triples = zip(ints[0::3], ints[1::3], ints[2::3], strict=True)
-        return cls((Mark(*triple) for triple in triples), total)
+        return cls((RetentionMark(*triple) for triple in triples), total)
 
 
 SAMPLE_INTERVAL_BYTES = 1 << 20

@@ -1,6 +1,6 @@
 """Continue a queue whose log has entries without an intact copy.
 
-A *stand-in* lets a replica apply such an entry. A *tombstone* replaces one that holds only history. *Salvage*
+A *placeholder* lets a replica apply such an entry. A *tombstone* replaces one that holds only history. *Salvage*
 gives up the unsettled messages in it, and copies all others to a new log.
 """
 
@@ -23,7 +23,7 @@ _SALVAGE_ORIGIN = 0
 """The sender of salvaged messages. No node has this boot ID."""
 
 
-def build_stand_in(head: bytes) -> bytes | None:
+def build_placeholder(head: bytes) -> bytes | None:
     """Return a payload that changes a queue's state like the lost one with this ``head``.
 
     ``head`` is the result of ``entries.strip_messages``. A publish takes the same positions and deduplication
@@ -60,7 +60,7 @@ def unsettled_in_entry(state: QueueState, index: int) -> list[Run]:
     return [gap for first, end in ranges if first < end for gap in state.settled.gaps(first, end)]
 
 
-class Piece(NamedTuple):
+class EntrySlice(NamedTuple):
     """The messages from number ``first`` up to ``end`` in the entry at log index ``entry``."""
 
     entry: int
@@ -72,7 +72,7 @@ class Piece(NamedTuple):
 class SalvagePlan:
     """The messages that can be salvaged from a log, in order, and the entries that are lost."""
 
-    pieces: list[Piece] = field(default_factory=list)
+    pieces: list[EntrySlice] = field(default_factory=list)
     lost: dict[int, list[Run] | None] = field(default_factory=dict)
     """The unsettled positions in each lost entry by log index, or None if they are unknown."""
     is_exact: bool = True
@@ -83,7 +83,7 @@ def plan_salvage(
     state: QueueState | None,
     indexes: Iterable[int],
     read: Callable[[int], Entry | None],
-    stand_in: Callable[[int], Entry | None],
+    placeholder: Callable[[int], Entry | None],
     *,
     is_log_trusted: bool,
 ) -> SalvagePlan:
@@ -93,7 +93,7 @@ def plan_salvage(
         state: The latest known state, or None if it is lost.
         indexes: The indexes of the log's entries, ascending.
         read: Returns the entry at an index, or None if it is lost.
-        stand_in: Returns the stand-in for a lost entry, or None if it has none.
+        placeholder: Returns the placeholder for a lost entry, or None if it has none.
         is_log_trusted: False if the log may contain entries that a leader had replaced.
     """
     plan, tail = SalvagePlan(is_exact=state is not None and is_log_trusted), []
@@ -105,7 +105,7 @@ def plan_salvage(
             state is not None
             and plan.is_exact
             and index == state.applied + 1
-            and (known := entry or stand_in(index))
+            and (known := entry or placeholder(index))
         ):
             state.applied = index
             if known.kind == KIND_DATA:
@@ -116,7 +116,7 @@ def plan_salvage(
         if entry is None:
             plan.lost[index] = None
         elif entry.kind == KIND_DATA and entry.payload[0] in (*entries.PUBLISH_KINDS, entries.MOVE):
-            tail.append(Piece(index, 0, entries.publish_head(entry.payload).accepted))
+            tail.append(EntrySlice(index, 0, entries.publish_head(entry.payload).accepted))
     if state is not None:
         _add_unsettled(plan, state, read)
     plan.pieces += [piece for piece in tail if piece.end]
@@ -134,13 +134,13 @@ def _add_unsettled(plan: SalvagePlan, state: QueueState, read: Callable[[int], E
             entry, base, size = max(locations, key=lambda location: is_intact[location.entry])
             stop = min(end, base + size)
             if is_intact[entry]:
-                plan.pieces.append(Piece(entry, position - base, stop - base))
+                plan.pieces.append(EntrySlice(entry, position - base, stop - base))
             else:
                 plan.lost[entry] = [*(plan.lost.get(entry) or ()), (position, stop)]
             position = stop
 
 
-def continue_at(state: QueueState, position: int) -> None:
+def set_start_position(state: QueueState, position: int) -> None:
     """Start the new, empty ``state`` at ``position``, so that salvaged messages get new positions.
 
     A late ack for an old position then cannot settle a salvaged message.
@@ -149,7 +149,7 @@ def continue_at(state: QueueState, position: int) -> None:
     state.settled = IntervalSet(position)
 
 
-def republish(pieces: Iterable[Piece], read: Callable[[int], EntryMessages]) -> Iterator[bytes]:
+def republish(pieces: Iterable[EntrySlice], read: Callable[[int], EntryMessages]) -> Iterator[bytes]:
     """Yield one publish entry for each piece. The messages keep their publish time, and so their expiry."""
     for serial, (entry, first, end) in enumerate(pieces, 1):
         messages = read(entry)

@@ -100,7 +100,7 @@ class QueueSettings:
     has_priority_tiers: bool = False
     """True if the queue distinguishes normal and high priority, as a quorum queue of RabbitMQ 4.2 does."""
     single_active: bool = False
-    ranks_consumers: bool = False
+    has_consumer_preemption: bool = False
     """Whether a higher-priority consumer takes over from the single active consumer."""
     retention_bytes: int = DEFAULT_RETENTION_BYTES
     retention: int = DEFAULT_RETENTION_MS
@@ -209,7 +209,7 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
         retention=reader.limit_or_default("retention-ms", DEFAULT_RETENTION_MS),
         consumer_timeout=reader.limit("consumer-timeout"),
         single_active=arguments.get("x-single-active-consumer") is True,
-        ranks_consumers=type_ == "quorum",
+        has_consumer_preemption=type_ == "quorum",
         deduplication=queue_rule(combined, max_length if overflow is Overflow.DROP_HEAD else None),
         gate=reader.gate(),
         group_header=reader.text("group-header"),

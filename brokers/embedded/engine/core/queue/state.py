@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.queue.journal import JournalApplied, JournalIn
 from brokers.embedded.engine.core.queue.positions import Location, PositionIndex
 from brokers.embedded.engine.core.queue.priorities import Priorities
 from brokers.embedded.engine.core.queue.relocations import MovedMessages
-from brokers.embedded.engine.core.queue.retention import LogSize, Marks
+from brokers.embedded.engine.core.queue.retention import LogSize, RetentionMarks
 
 VERSION = 4
 """The snapshot format version. Archives contain snapshots, so this version must stay readable."""
@@ -81,7 +81,7 @@ class Returned(NamedTuple):
     delayed: dict[int, list[int]] | None = None
 
 
-class Postponed(NamedTuple):
+class RetryScheduled(NamedTuple):
     """Rejected messages were scheduled for redelivery at ``due``."""
 
     runs: list[Run]
@@ -165,7 +165,7 @@ class QueueState:
         """The number of accepted messages in each partly rejected batch, by sender ID and batch number."""
         self.published = 0
         self.settled_total = 0
-        self.marks = Marks()
+        self.marks = RetentionMarks()
         self.log = LogSize()
         self.journals = JournalIndex()
         """The index of the log entries that record deliveries and outcomes. It is used only for message traces."""
@@ -174,7 +174,7 @@ class QueueState:
         self.kept = 0
         """This replica's log holds every message from this position onward, and the unsettled ones before it."""
         self.moved = MovedMessages()
-        self.pinned_moved: MovedMessages | None = None
+        self.pinned_relocations: MovedMessages | None = None
         """The locations of compacted messages at the time when a reader started below ``kept``.
 
         Its messages stay readable even after they are settled. Not replicated.
@@ -202,7 +202,7 @@ class QueueState:
         elif self.groups is None or self.groups.header != header:
             self.groups = GroupIndex(header, self.settled)
 
-    def open_term(self, index: int) -> None:
+    def apply_term_start(self, index: int) -> None:
         """Apply a new leader's first entry: flag all possibly delivered messages as redelivered."""
         self.applied = index
         self.log.add(index, 0)
@@ -382,16 +382,16 @@ class QueueState:
             self.dying[position] = death
             self.keys.release(position, position + 1)
 
-    def _postpone(self, runs: list[Run], due: int) -> Postponed:
+    def _postpone(self, runs: list[Run], due: int) -> RetryScheduled:
         for position in self._live_positions(runs):
             self.counts[position] = self.counts.get(position, 0) + 1
             self.retries[position] = Retry(self._attempts(position) + 1, due)
-        return Postponed(runs, due)
+        return RetryScheduled(runs, due)
 
     def locate(self, position: int) -> Location:
         """Return the entry that holds an unsettled or retained message. Otherwise raise ``LookupError``."""
         if position < self.kept:
-            for moved in (self.pinned_moved, self.moved):
+            for moved in (self.pinned_relocations, self.moved):
                 location = None if moved is None else moved.find(position)
                 if location is not None:
                     return location
@@ -400,12 +400,12 @@ class QueueState:
     def readable(self, first: int, end: int) -> Iterator[Run]:
         """Yield the position ranges within [first, end) whose messages can still be read from the log."""
         if first < self.kept:
-            find_runs = self.settled.gaps if self.pinned_moved is None else self.pinned_moved.runs
+            find_runs = self.settled.gaps if self.pinned_relocations is None else self.pinned_relocations.runs
             yield from find_runs(first, min(end, self.kept))
         if max(first, self.kept) < end:
             yield max(first, self.kept), end
 
-    def first_unmoved(self) -> int:
+    def first_uncompacted(self) -> int:
         """Return the position of the first remaining message that compaction has not rewritten."""
         return self.settled.next_gap(self.moved.end, self.next_position)[0]
 
@@ -414,14 +414,14 @@ class QueueState:
 
         Return ``applied + 1`` if no entry is needed.
         """
-        floor = self.first_unmoved()
+        floor = self.first_uncompacted()
         if self.retain_from is not None:
             floor = max(self.kept, min(floor, self.retain_from))
         self.kept = floor
         self.index.trim(floor)
         self.marks.trim_below(floor)
         entry = self.applied + 1 if floor >= self.next_position else self.index.find(floor).entry
-        for moved in (self.pinned_moved, self.moved):
+        for moved in (self.pinned_relocations, self.moved):
             if moved is not None and moved.oldest is not None:
                 entry = min(entry, moved.oldest.entry)
         self.journals.trim_below(entry)
@@ -522,7 +522,7 @@ class QueueState:
         state.index = PositionIndex(index_ints)
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])
-        state.marks = Marks.load(marks, head["marked"])
+        state.marks = RetentionMarks.load(marks, head["marked"])
         state.log = LogSize.load(head["logged"], log)
         state.journals = JournalIndex.load(journals)
         state.moved = MovedMessages.load(head["moved"], moved)
@@ -545,7 +545,7 @@ Applied = (
     | OutOfOrder
     | DeadLettersPending
     | Returned
-    | Postponed
+    | RetryScheduled
     | JournalApplied
     | Rewritten
     | Closed

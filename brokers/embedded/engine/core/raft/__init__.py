@@ -2,7 +2,7 @@
 
 Terms used in this package, in addition to those of the Raft paper:
 
-- driver: the node's event loop, which passes events to ``Multi`` and performs the I/O that ``Ready`` requests.
+- driver: the node's event loop, which passes events to ``MultiRaft`` and performs the I/O that ``Ready`` requests.
 - boot ID: a random number that identifies one process lifetime of a node.
 - claim: a node's statement that it leads a group in a term. Heartbeats carry a digest of the sender's claims.
 - write batch, token: the records of one ``Ready`` and their sequence number. They become durable together.

@@ -69,11 +69,11 @@ MAX_DEFERRED_ENTRY_BYTES = 16 << 10
 """A larger entry is sent to all followers at once, because batching would save little."""
 
 _PROBE, _REPLICATE, _SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
-_FromLeader = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
+_LeaderMessage = AppendEntries | InstallSnapshot | SnapshotChunk | TimeoutNow
 
 
 class Group:
-    """This node's member of one Raft group. ``Multi`` holds all groups of a node."""
+    """This node's member of one Raft group. ``MultiRaft`` holds all groups of a node."""
 
     __slots__ = (
         "campaign_attempts",
@@ -481,7 +481,7 @@ class Group:
         self.term_start_index = self.append(KIND_NOOP, b"")
         for node in self.membership.learners:
             # A learner takes its ``required_index`` from our commit index, which may be too low until then (8).
-            self.progress[node].held_until = self.term_start_index
+            self.progress[node].paused_until_commit = self.term_start_index
         context.timers.set(self.id, Timer.QUORUM, context.now + context.settings.election_timeout)
 
     # -- Replication: the leader (5.3) ---------------------------------------------------------------
@@ -512,14 +512,14 @@ class Group:
         settings = self.context.settings
         if not 0 <= self.log.last - progress.next_index < settings.max_deferred_entries:
             return False
-        if progress.peer.has_overtaken or self.transferee or self.id in settings.eager_groups:
+        if progress.peer.has_acked_first or self.transferee or self.id in settings.low_latency_groups:
             return False
         for entry in self.unwritten_entries:
             if len(entry.payload) > MAX_DEFERRED_ENTRY_BYTES:
                 return False
-        return progress.state is _REPLICATE and self._is_spare(progress)
+        return progress.state is _REPLICATE and self._has_quorum_without(progress)
 
-    def _is_spare(self, progress: Progress) -> bool:
+    def _has_quorum_without(self, progress: Progress) -> bool:
         """Return whether this node and the healthy followers with higher ranks form a quorum."""
         voters, rank = self.membership.voters, progress.peer.rank
         count = int(self.context.me in voters)
@@ -536,12 +536,12 @@ class Group:
         With ``has_priority``, the group has reached the front of the peer's send queue, and may send one
         message even though other groups are waiting.
         """
-        if not progress.peer.reachable or self.commit_index < progress.held_until:
+        if not progress.peer.reachable or self.commit_index < progress.paused_until_commit:
             return
         if progress.state is not _REPLICATE or progress.next_index <= self.log.last:
             self._send_missing_entries(progress, has_priority)
         if progress.sent_commit_index < self.commit_index:
-            if self.id in self.context.settings.eager_groups and progress.state is _REPLICATE:
+            if self.id in self.context.settings.low_latency_groups and progress.state is _REPLICATE:
                 self._send_commit_notice(progress)
             self.schedule_commit_update(progress)
 
@@ -549,7 +549,7 @@ class Group:
         try:  # noqa: SIM105  # ``suppress`` is too slow for the per-message path
             self._send_within_limits(progress, has_priority)
         except UnreadableRecord:
-            pass  # The driver repairs the record, and then calls ``Multi.resume_replication``.
+            pass  # The driver repairs the record, and then calls ``MultiRaft.resume_replication``.
         context, key = self.context, (self.id, progress.node)
         if key not in context.awaiting_response and progress.is_awaiting_response:
             context.awaiting_response[key] = progress
@@ -687,8 +687,8 @@ class Group:
             self.context.mark_dirty(self)
         if advanced:
             if message.match_index > self.commit_index:
-                if node in self.membership.voters and self._is_spare(progress):
-                    progress.peer.has_overtaken = True
+                if node in self.membership.voters and self._has_quorum_without(progress):
+                    progress.peer.has_acked_first = True
                 self.maybe_commit()
                 # The commit may have removed this leader from the group.
                 if self.role is not Role.LEADER:
@@ -735,8 +735,8 @@ class Group:
         """
         context = self.context
         # The entry repeats the membership. A no-op would not do: state machines take it for the start of a term.
-        progress.held_until = self.append(KIND_CONFIG, self.membership.encode())
-        self.configs.append((progress.held_until, self.membership))
+        progress.paused_until_commit = self.append(KIND_CONFIG, self.membership.encode())
+        self.configs.append((progress.paused_until_commit, self.membership))
         context.timers.set(self.id, Timer.QUORUM, context.now + context.settings.election_timeout)
 
     def retry(self, progress: Progress) -> None:
@@ -817,7 +817,7 @@ class Group:
         for node in self.membership.voters:
             if node == context.me or (
                 context.peer(node).last_acked_at >= since
-                and self.commit_index >= self.progress[node].held_until
+                and self.commit_index >= self.progress[node].paused_until_commit
             ):
                 live += 1
         if live < self.membership.quorum:
@@ -1513,7 +1513,7 @@ class Group:
                 and node != self.leader
             ):
                 return False  # The candidate has only lost contact with our leader (thesis 4.2.3).
-            self.become_follower(message.term, node if isinstance(message, _FromLeader) else 0)
+            self.become_follower(message.term, node if isinstance(message, _LeaderMessage) else 0)
             return True
         if isinstance(message, AppendEntries | InstallSnapshot | SnapshotChunk):
             self.reject_stale_leader(node)

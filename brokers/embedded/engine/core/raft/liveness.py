@@ -49,7 +49,7 @@ class Liveness:
         self._last_tick = 0.0
         self._tick_delay = 0.0
         """The worst recent tick delay in seconds. On an overloaded machine, peers respond late too."""
-        self._is_punctual = True
+        self._has_timely_ticks = True
         self._new_groups: list[Group] = []
         self._suspicion_count = 0
 
@@ -68,7 +68,7 @@ class Liveness:
             context.grace_until = now + 2 * settings.heartbeat_interval
         delay = min(gap - settings.heartbeat_interval, settings.election_timeout)
         self._tick_delay = max(delay, self._tick_delay * _DELAY_DECAY)
-        self._is_punctual = self._tick_delay < _MAX_TICK_DELAY_FRACTION * settings.short_timeout
+        self._has_timely_ticks = self._tick_delay < _MAX_TICK_DELAY_FRACTION * settings.short_timeout
         context.peer_timeout = settings.election_timeout * (1 + _TICK_DELAY_FACTOR * self._tick_delay)
         if self._new_groups:
             self._start_new_groups()
@@ -111,14 +111,14 @@ class Liveness:
                 commits.append((group_id, group.term, follower_commit))
         is_link_punctual = peer.ack_interval < _MAX_ACK_INTERVAL_FRACTION * context.settings.short_timeout
         seq = peer.record_heartbeat(
-            context.now, commits, allows_short_timeout=self._is_punctual and is_link_punctual
+            context.now, commits, allows_short_timeout=self._has_timely_ticks and is_link_punctual
         )
         context.send(peer.node, Heartbeat(context.boot, seq, peer.led_by_us.digest, commits))
 
     def _check_timeouts(self, peer: Peer) -> None:
         context = self._context
         now, timeout = context.now, context.peer_timeout
-        is_short = self._is_punctual and peer.allows_short_timeout and now >= peer.full_timeout_until
+        is_short = self._has_timely_ticks and peer.allows_short_timeout and now >= peer.full_timeout_until
         max_silence = context.settings.short_timeout if is_short else timeout
         if peer.is_alive and now - peer.last_heard_at > max_silence and now >= context.grace_until:
             peer.is_alive = False
@@ -153,7 +153,7 @@ class Liveness:
                 self._groups[key[0]].retry(progress)
 
     def suspicion_count(self, now: float) -> int:
-        """Return how often this node may have been deposed without knowing (see ``Multi.suspicion_count``)."""
+        """Return how often this node may have been deposed without knowing (see ``MultiRaft.suspicion_count``)."""
         for peer in self._context.peers.values():
             if peer.lease_until < now:
                 self._expire_lease(peer)
@@ -222,18 +222,18 @@ class Liveness:
             peer.full_timeout_until = context.now + context.settings.election_timeout
         context.send(node, HeartbeatResponse(context.boot, message.boot, message.seq))
         if message.digest == peer.led_by_peer.digest:
-            peer.mismatches = 0
+            peer.claim_mismatches = 0
             peer.claims_backoff = 0.0
             return
-        peer.mismatches += 1
+        peer.claim_mismatches += 1
         # A single mismatch is normal while a leadership change is in transit.
-        if peer.mismatches >= 2 and context.now >= peer.next_claims_request_at:
+        if peer.claim_mismatches >= 2 and context.now >= peer.next_claims_request_at:
             self._request_claims(peer)
 
     def _request_claims(self, peer: Peer) -> None:
         context = self._context
         timeout = context.settings.election_timeout
-        peer.mismatches = 0
+        peer.claim_mismatches = 0
         peer.next_claims_request_at = context.now + peer.claims_backoff
         peer.claims_backoff = min(
             max(2 * peer.claims_backoff, timeout / 4), _MAX_CLAIMS_BACKOFF_FACTOR * timeout

@@ -38,7 +38,7 @@ from brokers.embedded.engine.core.raft.types import (
 )
 
 
-class Multi:
+class MultiRaft:
     """All Raft groups on node ``me``. ``boot`` identifies the node's current process.
 
     The driver passes in events (``receive``, ``propose``, ``persisted``, and ``tick`` about every 20 ms), and
@@ -223,9 +223,9 @@ class Multi:
     def _request_election(self, group: int) -> None:
         """Schedule a campaign.
 
-        The metadata group (``eager_groups``) does not wait, because all others depend on it.
+        The metadata group (``low_latency_groups``) does not wait, because all others depend on it.
         """
-        if group in self._context.settings.eager_groups:
+        if group in self._context.settings.low_latency_groups:
             self._start_campaign(group)
         else:
             self._elections.request(group)
@@ -314,8 +314,8 @@ class Multi:
         context = self._context
         context.tick_count += 1
         for peer in context.peers.values():
-            if peer.has_overtaken:
-                peer.has_overtaken = False
+            if peer.has_acked_first:
+                peer.has_acked_first = False
                 peer.rank = 1 + max(other.rank for other in context.peers.values())
             if peer.deferred_groups:
                 context.dirty_groups.update(peer.deferred_groups)
@@ -420,4 +420,4 @@ def empty_image(group: int) -> GroupImage:
     return GroupImage(group, HardState(group, 0, 0), None, 1, 0, [], None, ())
 
 
-__all__ = ["Committed", "Multi", "Ready", "empty_image"]
+__all__ = ["Committed", "MultiRaft", "Ready", "empty_image"]

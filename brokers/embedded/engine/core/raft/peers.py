@@ -79,7 +79,7 @@ class Peer:
         inflight_bytes: Entry and snapshot bytes that were sent to it and are not yet durable there.
         blocked_groups: Groups that wait, in order, for ``inflight_bytes`` to fall below the limit.
         rank: Among a group's followers, those with the highest ranks get new entries first.
-        has_overtaken: Since the last tick, it has acknowledged an entry before the higher ranks could commit it.
+        has_acked_first: Since the last tick, it has acknowledged an entry before the higher ranks could commit it.
         deferred_groups: Groups that send it their new entries on the next tick.
     """
 
@@ -104,11 +104,11 @@ class Peer:
         self.inflight_bytes = 0
         self.blocked_groups: dict[int, None] = {}
         self.rank = -node
-        self.has_overtaken = False
+        self.has_acked_first = False
         self.deferred_groups: dict[int, None] = {}
         self.seq = 0
         self._sent_heartbeats: deque[tuple[int, float, list[tuple[int, int, int]]]] = deque(maxlen=64)
-        self.mismatches = 0
+        self.claim_mismatches = 0
         self.next_claims_request_at = 0.0
         self.claims_backoff = 0.0
 
@@ -180,7 +180,7 @@ class Progress:
     sender: SnapshotSender | None = None
     has_voted: bool = False
     """True if the follower's current process voted for the leader in this term."""
-    held_until: int = 0
+    paused_until_commit: int = 0
     """The leader sends the follower nothing until this index is committed."""
     caught_up_in_tick: int = -1
     """The ``NodeContext.tick_count`` of the last append, or -1 if that append did not include all new entries."""

@@ -106,7 +106,7 @@ class Settings:
         max_deferred_entries: How many entries may wait for the next tick before they are sent to a follower that
             the quorum does not need (see ``Group.broadcast_append``). 0 sends every entry at once.
         snapshot_stall_timeout: How long a snapshot transfer without progress prevents log compaction.
-        eager_groups: Groups whose commits are sent to followers at once instead of with the next heartbeat,
+        low_latency_groups: Groups whose commits are sent to followers at once instead of with the next heartbeat,
             and whose elections are exempt from ``max_concurrent_elections``.
     """
 
@@ -125,7 +125,7 @@ class Settings:
     snapshot_stall_timeout: float = 30.0
     max_concurrent_elections: int = 128
     commits_per_heartbeat: int = 4096
-    eager_groups: frozenset[int] = frozenset()
+    low_latency_groups: frozenset[int] = frozenset()
 
     @property
     def short_timeout(self) -> float:
@@ -154,7 +154,7 @@ class Ready:
     """The I/O that the node must perform after Raft has processed its input, in this order.
 
     1. Append ``records`` to storage, so that the ``LogReader`` sees them. After syncing them, call
-    ``Multi.persisted(token)``. ``token`` is 0 if there are no records.
+    ``MultiRaft.persisted(token)``. ``token`` is 0 if there are no records.
     2. Send ``messages``.
     3. Restore the ``installed`` snapshots.
     4. Apply ``committed``.

@@ -68,7 +68,7 @@ class ExchangeCounters:
             self._sampled = totals
 
 
-class Flow:
+class PublishFlow:
     """The messages of one publisher that one exchange routed to one set of queues."""
 
     __slots__ = ("exchange", "idle_s", "published", "queues", "rate", "sampled")
@@ -100,7 +100,7 @@ class ClosedConnections(NamedTuple):
     host: str
 
 
-class _Flows(dict[tuple[ExchangeCounters, tuple[int, ...]], Flow]):
+class _Flows(dict[tuple[ExchangeCounters, tuple[int, ...]], PublishFlow]):
     """The flows of one publisher."""
 
     __slots__ = ("weight",)
@@ -154,7 +154,7 @@ class PublishTraffic:
 
     def flow(
         self, connection: ClientConnection, vhost: VHost, exchange: str, queues: Sequence[QueueInfo]
-    ) -> Flow:
+    ) -> PublishFlow:
         """Return the flow that counts the connection's messages from ``exchange`` to ``queues``."""
         return self._flow(connection, self.counters(vhost, exchange), tuple(map(_group_of, queues)))
 
@@ -163,11 +163,11 @@ class PublishTraffic:
         publisher: ClientConnection | ClosedConnections,
         exchange: ExchangeCounters,
         queues: tuple[int, ...],
-    ) -> Flow:
+    ) -> PublishFlow:
         flows = self._publishers.get(publisher) or _Flows()
         flow = flows.get((exchange, queues))
         if flow is None:
-            flow = Flow(exchange, queues)
+            flow = PublishFlow(exchange, queues)
             weight = flow.weight
             if flows.weight + weight > MAX_PUBLISHER_WEIGHT or self._weight + weight > MAX_NODE_WEIGHT:
                 self._overflow_age_s = 0.0
@@ -183,7 +183,7 @@ class PublishTraffic:
     def publishers(self) -> list[ClientConnection | ClosedConnections]:
         return list(self._publishers)
 
-    def flows_of(self, publisher: ClientConnection | ClosedConnections) -> list[Flow]:
+    def flows_of(self, publisher: ClientConnection | ClosedConnections) -> list[PublishFlow]:
         """Return the flows of a publisher that have carried a message."""
         flows = self._publishers.get(publisher)
         return [flow for flow in flows.values() if flow.published] if flows else []
@@ -255,7 +255,7 @@ class PublishTraffic:
             publisher.routes.clear()  # A cached target would keep counting in its discarded flow.
 
     def _is_obsolete(
-        self, state: MetadataState, publisher: ClientConnection | ClosedConnections, flow: Flow
+        self, state: MetadataState, publisher: ClientConnection | ClosedConnections, flow: PublishFlow
     ) -> bool:
         """Return whether the flow's exchange or its only queue, such as an RPC reply queue, was deleted."""
         if len(flow.queues) == 1 and flow.queues[0] not in state.by_group:

@@ -44,7 +44,7 @@ class Attachments:
         self.awaited_nodes = set(nodes)
         """Nodes that have not finished reporting their consumers, which may hold messages from an earlier leader.
         """
-        self.admissions: list[tuple[int, m.Message]] = []
+        self.attach_replies: list[tuple[int, m.Message]] = []
         """Replies to new consumers.
 
         They wait until all nodes have reported their consumers and leadership is confirmed.
@@ -84,7 +84,7 @@ class Attachments:
                 no_ack=message.no_ack,
                 exclusive=message.exclusive,
                 priority=message.priority,
-                is_windowed=message.windowed,
+                has_socket_credit=message.windowed,
                 is_stopped=message.holder or is_revoked,
                 order=order,
                 identity=message.identity,
@@ -94,7 +94,7 @@ class Attachments:
             )
             self.last_consumer_left = False
         if not message.resumed:
-            self.admissions.append((node, m.Attached(self._group, message.consumer, in_use, order)))
+            self.attach_replies.append((node, m.Attached(self._group, message.consumer, in_use, order)))
         elif is_revoked or is_returning:
             self._outbox.messages.append((node, m.Attached(self._group, message.consumer, is_revoked, order)))
 
@@ -110,13 +110,13 @@ class Attachments:
             other.key: other for other in self._dispatcher.consumers if exclusive or other.exclusive
         }
         unadmitted = {
-            (node, reply.consumer) for node, reply in self.admissions if isinstance(reply, m.Attached)
+            (node, reply.consumer) for node, reply in self.attach_replies if isinstance(reply, m.Attached)
         }
         if any(other.order > order for key, other in conflicting.items() if key not in unadmitted):
             return False
-        self.admissions = [
+        self.attach_replies = [
             (node, reply)
-            for node, reply in self.admissions
+            for node, reply in self.attach_replies
             if (node, getattr(reply, "consumer", 0)) not in conflicting
         ]
         for (node, number), other in conflicting.items():
@@ -140,7 +140,7 @@ class Attachments:
     def on_attach_reader(self, node: int, message: m.AttachReader) -> None:
         position = self._readers.add((node, message.consumer), message)
         self.last_consumer_left = False
-        self.admissions.append((node, m.ReaderAttached(self._group, message.consumer, position)))
+        self.attach_replies.append((node, m.ReaderAttached(self._group, message.consumer, position)))
 
     def on_credit(self, node: int, message: m.Credit) -> None:
         if (node, message.consumer) in self._readers:
@@ -158,7 +158,7 @@ class Attachments:
         if consumer is None or consumer.is_stopped:
             return
         held = 0 if message.windowed else len(consumer.unsettled) + consumer.stale_unacked
-        consumer.is_windowed = message.windowed
+        consumer.has_socket_credit = message.windowed
         self._dispatcher.grant(consumer, message.prefetch - held - consumer.credit)
 
     def on_detach(self, node: int, message: m.Detach) -> None:
@@ -205,14 +205,14 @@ class Attachments:
         if not self.consumer_count and not self.absent_nodes:
             self.last_consumer_left = True
 
-    def send_admissions(self) -> None:
+    def send_attach_replies(self) -> None:
         """Send the pending replies to consumers that have attached."""
-        self._outbox.messages += self.admissions
-        self.admissions = []
+        self._outbox.messages += self.attach_replies
+        self.attach_replies = []
 
-    def drop_admissions(self, node: int) -> None:
+    def drop_attach_replies(self, node: int) -> None:
         """Drop the replies to new consumers that were pending before ``node`` reconnected."""
-        self.admissions = [reply for reply in self.admissions if reply[0] != node]
+        self.attach_replies = [reply for reply in self.admissions if reply[0] != node]
 
     def suspend_node(self, node: int) -> None:
         """Stop the consumers of ``node`` until it attaches them again. They keep their unacked messages."""
@@ -245,7 +245,7 @@ class Attachments:
                     consumer.previously_held = IntervalSet()
             if any(suspended.values()):
                 self._check_last_consumer()
-            self.end_absence(node)
+            self.mark_node_present(node)
 
     def stop_waiting_for(self, node: int) -> None:
         """Stop waiting for ``node`` to report its unacked messages. They will be redelivered."""
@@ -268,7 +268,7 @@ class Attachments:
         for key in keys:
             self._remove_consumer(key, ReturnReason.LOST)
 
-    def end_absence(self, node: int) -> None:
+    def mark_node_present(self, node: int) -> None:
         self.unreported_nodes.discard(node)
         if node in self.absent_nodes:
             self.absent_nodes.remove(node)

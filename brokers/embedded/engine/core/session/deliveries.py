@@ -70,7 +70,7 @@ class Deliveries:
         self._publishes = publishes
         self._attachments = attachments
         self._gate = gate
-        self._is_turn_of_gets = True
+        self._serves_gets_first = True
         """True if ``basic.get`` is served before the consumers.
 
         While the gate restricts deliveries, the two alternate, so that neither starves.
@@ -130,7 +130,7 @@ class Deliveries:
 
     def _assign_gated(self, budget: int) -> Iterable[Assignment]:
         """Assign as many messages to consumers as the gate allows."""
-        reserved = len(self._requests.gets) if self._is_turn_of_gets else 0
+        reserved = len(self._requests.gets) if self._serves_gets_first else 0
         budget = min(budget, self._gate.allowance - reserved)
         if budget <= 0 or (probes := self._gate.probes) is None:
             return self._dispatcher.assign(budget)
@@ -244,7 +244,7 @@ class Deliveries:
         self._recorder.record_run(event, consumer.recipient, first, end)
         if self._dispatcher.is_gated:
             self._gate.record_delivery(first, end)
-            self._is_turn_of_gets = not consumer.is_stopped
+            self._serves_gets_first = not consumer.is_stopped
 
     def advance_watermark(self, now: int, *, piggyback: bool) -> bool:
         """Raise the delivery bound (watermark) if deliveries are about to reach it. Return whether to propose it.

@@ -24,8 +24,8 @@ from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, Overfl
 from brokers.embedded.engine.core.queue.state import (
     DeadLettersPending,
     Enqueued,
-    Postponed,
     QueueState,
+    RetryScheduled,
     Returned,
 )
 
@@ -34,7 +34,7 @@ MAX_DEAD_LETTERS_IN_FLIGHT = 1024
 
 This also bounds the number of duplicate dead letters after a leader failure.
 """
-MAX_DYING_MESSAGES = 65_536
+MAX_PENDING_DEAD_LETTERS = 65_536
 """When this many messages wait to be dead-lettered, expiry and drop-head overflow pause."""
 MAX_DROPS_PER_ITERATION = 16_384
 MIN_RETENTION_INTERVAL_MS = 1000
@@ -42,7 +42,7 @@ MIN_RETENTION_INTERVAL_MS = 1000
 NEVER = 1 << 62
 
 
-class DyingMessage(NamedTuple):
+class PendingDeadLetter(NamedTuple):
     """A message to be dead-lettered. ``position`` is None if the queue rejected it on publish."""
 
     position: int | None
@@ -78,7 +78,7 @@ class ExpiryAndLimits:
         record_event: Callable[[MessageEvent, None, Iterable[Run]], None],
     ) -> None:
         self.settings = DEFAULT_SETTINGS
-        self.admits_everything = True
+        self.accepts_all_publishes = True
         """True if the messages in the queue have no influence on whether a publish is accepted."""
         self.pending_removals: list[tuple[SettleOutcome, list[Run]]] = []
         self.due = NEVER
@@ -107,23 +107,23 @@ class ExpiryAndLimits:
         self._dead_letters_paused_until = 0
         self._rejected_batches: deque[tuple[EntryMessages, int]] = deque()
         """``(batch, index of the first rejected message)`` for rejected publishes that must be dead-lettered."""
-        self._incoming: dict[int, _Admission] = {}
+        self._unapplied_publishes: dict[int, _Admission] = {}
         """The proposed but unapplied publish entries, by log index."""
         self._admitted: deque[_Admission] = deque()
         self._used_at = NEVER
-        self._used = True
+        self._was_used = True
         self._parked_count = 0
         self._expirations: OrderedDict[int, list[int | None]] = OrderedDict()
 
     def configure(self, settings: QueueSettings) -> None:
         """Apply new queue settings."""
         # Use is not tracked without ``x-expires``, so a new period must not count from an earlier one.
-        self._used |= settings.expires != self.settings.expires
+        self._was_used |= settings.expires != self.settings.expires
         self.settings = settings
-        self.admits_everything = not settings.rejects_publishes and settings.deduplication is None
+        self.accepts_all_publishes = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher
         dispatcher.consumers.is_single_active = settings.single_active
-        dispatcher.consumers.is_ranked = settings.ranks_consumers
+        dispatcher.consumers.preempts_by_priority = settings.has_consumer_preemption
         dispatcher.group_by(settings.group_header, self._read)
         if settings.max_bytes is None:
             dispatcher.unready = None
@@ -160,17 +160,17 @@ class ExpiryAndLimits:
 
     def mark_used(self) -> None:
         """Restart the ``x-expires`` period, after a redeclare or a ``basic.get``."""
-        self._used = True
+        self._was_used = True
 
     def admit(self, batch: bytes) -> int | None:
         """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies."""
-        if self.admits_everything or not self.settings.rejects_publishes:
+        if self.accepts_all_publishes or not self.settings.rejects_publishes:
             return None
         count = entries.batch_identity(batch)[2]
         accepted = self._count_within_length(count, len(batch))
         bodies = 0
         if self.settings.max_bytes is not None:
-            accepted, bodies = self._count_fitting(batch, accepted)
+            accepted, bodies = self._count_within_max_bytes(batch, accepted)
         self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0))
         return accepted
 
@@ -179,7 +179,7 @@ class ExpiryAndLimits:
         limit = self.settings.max_length
         if not limit:
             return count if limit is None else 0
-        incoming = (*self._incoming.values(), *self._admitted)
+        incoming = (*self._unapplied_publishes.values(), *self._admitted)
         state, ready = self._state, self._dispatcher.ready
         excess = ready + sum(admission.messages for admission in incoming) + count - limit
         if excess <= 0:
@@ -188,9 +188,11 @@ class ExpiryAndLimits:
         size += state.bytes * ready // max(1, state.messages)
         return max(0, count - excess + self._dispatcher.count_deliverable(excess, size))
 
-    def _count_fitting(self, batch: bytes, count: int) -> tuple[int, int]:
+    def _count_within_max_bytes(self, batch: bytes, count: int) -> tuple[int, int]:
         limit = self.settings.max_bytes or 0
-        incoming = sum(admission.body_bytes for admission in (*self._incoming.values(), *self._admitted))
+        incoming = sum(
+            admission.body_bytes for admission in (*self._unapplied_publishes.values(), *self._admitted)
+        )
         room = limit - self._dispatcher.ready_bytes - incoming
         bodies = 0
         for accepted, size in enumerate(EntryMessages(batch).body_sizes(0, count)):
@@ -202,10 +204,10 @@ class ExpiryAndLimits:
     def proposed(self, index: int) -> None:
         """Track a proposed entry. Publish entries must come first, in the order of their admission."""
         if self._admitted:
-            self._incoming[index] = self._admitted.popleft()
+            self._unapplied_publishes[index] = self._admitted.popleft()
 
     @property
-    def parks_returns(self) -> bool:
+    def defers_requeues(self) -> bool:
         """True if requeued messages must wait until their new delivery count is committed."""
         return self.settings.counts_deliveries or self.settings.delivery_limit is not None
 
@@ -272,7 +274,7 @@ class ExpiryAndLimits:
 
     def applied(self, index: int, result: object) -> None:
         """Start the dead-lettering, requeuing or retries that the committed entry at ``index`` calls for."""
-        self._incoming.pop(index, None)
+        self._unapplied_publishes.pop(index, None)
         if isinstance(result, Enqueued):
             if result.rejected and self._dead_letters_rejected_publishes:
                 self._rejected_batches.append((self._read(index), result.size))
@@ -290,7 +292,7 @@ class ExpiryAndLimits:
             else:
                 for due, positions in result.delayed.items():
                     heappush(self._scheduled_retries, (due, to_runs(positions)))
-        elif isinstance(result, Postponed):
+        elif isinstance(result, RetryScheduled):
             heappush(self._scheduled_retries, (result.due, result.runs))
 
     @property
@@ -312,7 +314,7 @@ class ExpiryAndLimits:
         )
         self._dispatcher.check_expiry = self._classify_expiry if expiring else None
         if self.may_exceed_limit and not self.awaits_requeues:
-            self.may_exceed_limit = self.drops_head and self._has_dying_capacity and self._drop_excess()
+            self.may_exceed_limit = self.drops_head and self._has_dead_letter_capacity and self._drop_excess()
 
     def after_deliveries(self, done: bool, count_consumers: Callable[[], int]) -> bool:
         """Drop expired and excess messages. Return whether work remains for another event loop iteration.
@@ -325,7 +327,7 @@ class ExpiryAndLimits:
             self.due = min(self.due, self._deferred_dead_letters[0][0])
         if self._now < self._dead_letters_paused_until:
             self.due = min(self.due, self._dead_letters_paused_until)
-        if dispatcher.check_expiry is not None and self._has_dying_capacity:
+        if dispatcher.check_expiry is not None and self._has_dead_letter_capacity:
             if done:
                 self._first_unoffered = NEVER
             # Otherwise, a trickle of high-priority messages would keep all older ones from expiring.
@@ -335,14 +337,14 @@ class ExpiryAndLimits:
         if done:
             self._first_unoffered = self._state.next_position
         if self._pending_dead_letters and self.settings.dead_letter_exchange is None:
-            self._remove_dying(self._pending_dead_letters)
+            self._remove_dead_lettered(self._pending_dead_letters)
             self._pending_dead_letters.clear()
         has_more = False
         if dispatcher.expired:
             self._drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
             has_more = True
-        if done and self.drops_head and self._has_dying_capacity:
+        if done and self.drops_head and self._has_dead_letter_capacity:
             has_more |= self._drop_excess()
         if self.settings.stream:
             has_more |= self._apply_stream_retention()
@@ -371,8 +373,8 @@ class ExpiryAndLimits:
         return self.settings.is_bounded and self.settings.overflow is Overflow.DROP_HEAD
 
     @property
-    def _has_dying_capacity(self) -> bool:
-        return len(self._state.dying) < MAX_DYING_MESSAGES or self.settings.dead_letter_exchange is None
+    def _has_dead_letter_capacity(self) -> bool:
+        return len(self._state.dying) < MAX_PENDING_DEAD_LETTERS or self.settings.dead_letter_exchange is None
 
     def _drop_excess(self) -> bool:
         dispatcher, settings = self._dispatcher, self.settings
@@ -394,9 +396,9 @@ class ExpiryAndLimits:
         return bool(dropped) or is_recounting
 
     def _check_queue_expiry(self, expires: int, consumers: int) -> None:
-        if self._used or consumers:
+        if self._was_used or consumers:
             self._used_at = self._now
-        self._used = bool(consumers)
+        self._was_used = bool(consumers)
         if consumers:
             return
         end = self._used_at + expires
@@ -443,7 +445,7 @@ class ExpiryAndLimits:
 
     # -- dead letters ---------------------------------------------------------------------------------
 
-    def take_dead_letters(self) -> Iterator[DyingMessage]:
+    def take_dead_letters(self) -> Iterator[PendingDeadLetter]:
         """Yield the messages to dead-letter now.
 
         Report the outcome with ``on_dead_lettered`` or ``defer_dead_letters``. Headers can be large, so
@@ -453,7 +455,7 @@ class ExpiryAndLimits:
             messages, first = self._rejected_batches.popleft()
             if first + 1 < messages.count:
                 self._rejected_batches.appendleft((messages, first + 1))
-            yield DyingMessage(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
+            yield PendingDeadLetter(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
         cached_index, entry_messages = -1, None
         while self._can_send_dead_letters:
             position = self._pending_dead_letters.popleft()
@@ -465,7 +467,7 @@ class ExpiryAndLimits:
             if entry_messages is None or entry != cached_index:
                 cached_index, entry_messages = entry, self._read(entry)
             self._dead_letters_in_flight += 1
-            yield DyingMessage(position, *death, *entry_messages.message(position - base))
+            yield PendingDeadLetter(position, *death, *entry_messages.message(position - base))
 
     @property
     def has_dead_letters(self) -> bool:
@@ -485,9 +487,9 @@ class ExpiryAndLimits:
         completed = list(positions)
         self._dead_letters_in_flight -= len(completed)
         self._record_event(MessageEvent.DEAD_LETTERED, None, to_runs(completed))
-        self._remove_dying(completed)
+        self._remove_dead_lettered(completed)
 
-    def _remove_dying(self, positions: Iterable[int]) -> None:
+    def _remove_dead_lettered(self, positions: Iterable[int]) -> None:
         for position in positions:
             death = self._state.dying.get(position)
             if death is not None:

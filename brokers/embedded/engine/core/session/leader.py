@@ -33,9 +33,9 @@ from brokers.embedded.engine.core.queue.state import (
 )
 from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.core.session.attachments import Attachments
+from brokers.embedded.engine.core.session.compactor import LogCompactor
 from brokers.embedded.engine.core.session.deliveries import Deliveries
 from brokers.embedded.engine.core.session.expiry_and_limits import NEVER, ExpiryAndLimits
-from brokers.embedded.engine.core.session.mover import LogCompactor
 from brokers.embedded.engine.core.session.outbox import Outbox, PendingRequests
 from brokers.embedded.engine.core.session.publishes import Publishes
 from brokers.embedded.engine.core.session.queue_commands import QueueCommands
@@ -49,7 +49,7 @@ class LeadershipCheck:
 
     A paused or partitioned leader cannot tell that another node has been elected, and has delivered and
     settled the messages that it still sees as ready. After a pause or a lost peer connection (see
-    ``Multi.suspicion_count``), a new entry must therefore be committed before deliveries or counts are
+    ``MultiRaft.suspicion_count``), a new entry must therefore be committed before deliveries or counts are
     served. A deposed leader cannot commit, so it cannot serve stale state (Raft paper, section 8).
     """
 
@@ -58,7 +58,7 @@ class LeadershipCheck:
         self.is_requested = False
         """True while a delivery or a request waits for leadership to be confirmed."""
         self._confirmed_count = 0
-        """The highest ``Multi.suspicion_count`` for which leadership is confirmed."""
+        """The highest ``MultiRaft.suspicion_count`` for which leadership is confirmed."""
         self._proposed = (0, 0)
         """``(log index, suspicion count)`` of the first entry proposed since the last pause or lost peer."""
 
@@ -361,7 +361,7 @@ class QueueLeader:
         """
         self._requests.drop(lambda n, request: n == node)
         self._outbox.drop_node(node)
-        self._attachments.drop_admissions(node)
+        self._attachments.drop_attach_replies(node)
         self._commands.drop_node(node)
         self._publishes.drop_node(node)
 
@@ -375,7 +375,7 @@ class QueueLeader:
 
     def node_lost(self, node: int) -> None:
         """Stop waiting for the consumers of an unreachable node to return."""
-        self._run_in_order(self._attachments.end_absence, node)
+        self._run_in_order(self._attachments.mark_node_present, node)
 
     def stop_waiting_for(self, node: int) -> None:
         """Stop waiting for ``node`` to report its unacked messages. They will be redelivered."""
@@ -522,7 +522,7 @@ class QueueLeader:
         )
         return bool(waiting) or (dispatcher.ready > 0 and dispatcher.has_demand())
 
-    def _count_users(self) -> int:
+    def _count_possible_consumers(self) -> int:
         """Count the consumers, and the unreachable nodes that may have some."""
         attachments = self._attachments
         return attachments.consumer_count + len(attachments.absent_nodes) + len(attachments.unreported_nodes)
@@ -530,7 +530,7 @@ class QueueLeader:
     def pump(self, now: int = 0, suspicion_count: int = 0) -> bool:
         """Send confirms, deliver messages and serve requests. Return whether work remains.
 
-        ``now`` is in milliseconds. ``suspicion_count`` is the current ``Multi.suspicion_count``.
+        ``now`` is in milliseconds. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``.
         """
         dispatcher, limits, requests, commands = self.dispatcher, self.limits, self._requests, self._commands
         attachments, leadership = self._attachments, self.leadership
@@ -545,11 +545,11 @@ class QueueLeader:
             requests.release(list(late))
         # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
         if (
-            attachments.admissions
+            attachments.attach_replies
             and not attachments.awaited_nodes
             and self.confirm_leadership(suspicion_count)
         ):
-            attachments.send_admissions()
+            attachments.send_attach_replies()
         # Until every node has reported its unacked messages, a delivery could go to a second consumer.
         if attachments.awaited_nodes:
             return False
@@ -568,7 +568,7 @@ class QueueLeader:
             return False
         awaits_requeues = limits.awaits_requeues
         has_more, done = (False, False) if awaits_requeues else self._serve_consumers()
-        has_more |= limits.after_deliveries(done, self._count_users)
+        has_more |= limits.after_deliveries(done, self._count_possible_consumers)
         if limits.is_queue_expired:
             self.close(Reason.EXPIRED)
         if requests.gets and not awaits_requeues:

@@ -66,7 +66,7 @@ class QueueLink:
         To the leader they are still in transit, so its credit bounds them and none of them is settled.
         """
         self.send = send
-        self._mark = mark
+        self._request_flush = mark
         self.publishes = LinkPublishes(self, origin, load)
         self.settlements: LinkSettlements = LinkSettlements(self, schedule_acks)
         self.consumers = LinkConsumers(self, congested, identify, admit)
@@ -103,7 +103,7 @@ class QueueLink:
     def schedule_flush(self) -> None:
         if not self.is_flush_scheduled:
             self.is_flush_scheduled = True
-            self._mark(self)
+            self._request_flush(self)
 
     def flush(self) -> None:
         """Send buffered messages, and credit for consumers whose sockets have drained.
@@ -122,7 +122,7 @@ class QueueLink:
         """Send the current batch and the pending settlements, so that a later message cannot overtake them."""
         self.is_flush_scheduled = False
         publishes, settlements = self.publishes, self.settlements
-        if settlements.pending and settlements.settles_first:
+        if settlements.pending and settlements.precedes_publishes:
             settlements.send_pending()
         if publishes.ends:
             publishes.close_batch()

@@ -52,8 +52,8 @@ class LinkConsumers:
     ) -> None:
         self._link = link
         self._is_congested = congested
-        self._identify = identify
-        self._admit = admit
+        self._encode_identity = identify
+        self._admit_delivery = admit
         self.by_number: dict[int, LinkedConsumer] = {}
         self.holders: dict[ClientChannel, ClientConsumer] = {}
         """One pseudo-consumer per channel, which holds all of the channel's unacked ``basic.get`` messages."""
@@ -105,7 +105,7 @@ class LinkConsumers:
             _priority(consumer),
             linked.order,
             outstanding[: m.MAX_RUNS],
-            self._identify(consumer),
+            self._encode_identity(consumer),
         )
         self._link.send(leader, attach)
         for start in range(m.MAX_RUNS, len(outstanding), m.MAX_RUNS):
@@ -190,7 +190,7 @@ class LinkConsumers:
         Calls ``done(delivery, remaining message count)``. The delivery is None if the queue is empty.
         """
         number = consumer_number(holder)
-        request = m.Get(self._link.group, number, no_ack, self._identify(holder))
+        request = m.Get(self._link.group, number, no_ack, self._encode_identity(holder))
         self.gets[number] = (request, holder, done)
         self._link.send_buffered()  # The get must see earlier publishes.
         self._link.send_to_leader(request)
@@ -212,9 +212,9 @@ class LinkConsumers:
         """Return False if ``message`` is a delivery that has to wait for a permission check."""
         if isinstance(message, m.Deliver):
             linked = self.by_number.get(message.consumer)
-            return linked is None or linked.holder or self._admit(linked.consumer)
+            return linked is None or linked.holder or self._admit_delivery(linked.consumer)
         if isinstance(message, m.GetResponse) and message.consumer in self.gets:
-            return self._admit(self.gets[message.consumer][1])
+            return self._admit_delivery(self.gets[message.consumer][1])
         return True
 
     def on_attached(self, node: int, message: m.Attached) -> None:
@@ -245,7 +245,7 @@ class LinkConsumers:
             return
         linked = self.by_number.get(message.consumer)
         if linked is None or linked.holder:
-            self._link.settlements.return_unwanted(message)
+            self._link.settlements.requeue_undelivered(message)
             return
         batch = _split_deliveries(message.pieces)
         consumer = linked.consumer
@@ -281,7 +281,7 @@ class LinkConsumers:
             return
         if message.consumer not in self.gets:
             if message.pieces:
-                self._link.settlements.return_unwanted(message)
+                self._link.settlements.requeue_undelivered(message)
             return
         _, _, done = self.gets.pop(message.consumer)
         deliveries = _split_deliveries(message.pieces)

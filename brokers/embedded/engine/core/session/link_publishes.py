@@ -82,7 +82,7 @@ class LinkPublishes:
     def __init__(self, link: QueueLink, origin: int, load: PublishBacklog) -> None:
         self._link = link
         self._origin = origin
-        self._load = load
+        self._node_backlog = load
         self.backlog_bytes = 0
         """Bytes that this node has published to the queue and that are not committed yet."""
         self.committed_batches = 0
@@ -107,7 +107,7 @@ class LinkPublishes:
         self.unconfirmed: deque[tuple[int, m.Publish, list[ConfirmRange]]] = deque()
         self._accepted_counts: dict[int, int] = {}
         """The number of accepted messages in each partly rejected batch, by its sequence number."""
-        self._loses_messages = True
+        self._nacks_after_deletion = True
         """True if publishes fail once the queue is deleted, instead of being confirmed."""
 
     def add(self, sink: ConfirmSink | None, tag: int, route: bytes, header: bytes, body: bytes) -> None:
@@ -148,8 +148,8 @@ class LinkPublishes:
         )
         publish = m.Publish(self._link.group, batch, rest)
         size = publish.size
-        self._load.bytes += size
-        self._load.links[self._link] = None
+        self._node_backlog.bytes += size
+        self._node_backlog.links[self._link] = None
         self.backlog_bytes += size
         self.unconfirmed.append((self.serial, publish, self._confirms))
         self.ends = []
@@ -161,9 +161,9 @@ class LinkPublishes:
 
     def _send_batch(self, leader: int, serial: int, publish: m.Publish) -> bool:
         """Send the next batch if flow control allows it. Return whether it was sent."""
-        if (self._load.blocked and not self.has_internal_messages) or not self._load.try_reserve(
-            publish.size
-        ):
+        if (
+            self._node_backlog.blocked and not self.has_internal_messages
+        ) or not self._node_backlog.try_reserve(publish.size):
             return False
         self.sent_serial = serial
         self.has_internal_messages &= serial < self.serial
@@ -196,11 +196,11 @@ class LinkPublishes:
         while waiting and waiting[0][0] <= message.serial:
             serial, publish, confirms = waiting.popleft()
             size = publish.size
-            self._load.bytes -= size
+            self._node_backlog.bytes -= size
             self.backlog_bytes -= size
             self.committed_batches += 1
             if not waiting:
-                del self._load.links[self._link]
+                del self._node_backlog.links[self._link]
             accepted = self._accepted_counts.pop(serial, MAX_BATCH_MESSAGES)
             for confirm in confirms:
                 sink, first, last = confirm.sink, confirm.first, confirm.last
@@ -242,13 +242,13 @@ class LinkPublishes:
 
     def end_unconfirmed(self) -> None:
         """Fail or confirm all unconfirmed publishes, because the queue is deleted or has crashed."""
-        if self._loses_messages:
+        if self._nacks_after_deletion:
             self._reject_unconfirmed()
         self.on_published(0, m.Published(self._link.group, self.serial))
 
     def on_queue_closed(self, lost: bool) -> None:
         """Fail all publishes if ``lost`` is true, and otherwise confirm them. The same applies to later ones."""
-        self._loses_messages = lost
+        self._nacks_after_deletion = lost
         if self.ends:
             self.close_batch()
         self.end_unconfirmed()

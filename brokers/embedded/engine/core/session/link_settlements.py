@@ -29,7 +29,7 @@ class LinkSettlements:
     def __init__(self, link: QueueLink, schedule_acks: Callable[[QueueLink], None]) -> None:
         self._link = link
         self._schedule_acks = schedule_acks
-        self.settles_first = False
+        self.precedes_publishes = False
         """True if acks and rejects are sent to the leader before publishes.
 
         Set if a deduplication key may be reused once its message is settled.
@@ -45,14 +45,14 @@ class LinkSettlements:
         """The positions that have not been sent yet, by consumer number and outcome."""
         self.is_due = False
         """True if ``pending`` must be sent with the next flush."""
-        self._number = 0
+        self._report_number = 0
         self.unconfirmed: deque[m.Settle | m.CommitSettled] = deque()
         self._waiters: dict[int, Callable[[bool], None]] = {}
         """The callbacks of ``commit``, by the number of their ``CommitSettled``."""
 
     def configure(self, settings: QueueSettings) -> None:
         """Apply the queue's settings."""
-        self.settles_first = settings.deduplication is not None
+        self.precedes_publishes = settings.deduplication is not None
         self.delays_acks = settings.is_independent_of_acks and not self._needs_exact_credit
 
     def stop_delaying_acks(self) -> None:
@@ -63,7 +63,7 @@ class LinkSettlements:
         """
         self._needs_exact_credit = True
         self.delays_acks = False
-        self._expedite()
+        self._flush_soon()
 
     def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
         if OFFSET_ARGUMENT in consumer.arguments:
@@ -73,7 +73,7 @@ class LinkSettlements:
         pending = self.pending.setdefault(key, [])
         pending += positions
         if not (outcome is _ACK and self.delays_acks and _can_acks_wait(consumer, len(pending))):
-            self._expedite()
+            self._flush_soon()
         elif not self.has_scheduled_acks:
             self.has_scheduled_acks = True
             self._schedule_acks(self._link)
@@ -84,8 +84,8 @@ class LinkSettlements:
             done(self._link.is_deleted)
             return
         self._link.send_buffered()
-        self._number += 1
-        message = m.CommitSettled(self._link.group, self._number)
+        self._report_number += 1
+        message = m.CommitSettled(self._link.group, self._report_number)
         self.unconfirmed.append(message)
         self._waiters[message.number] = done
         self._link.send_to_leader(message)
@@ -93,9 +93,9 @@ class LinkSettlements:
     def release_acks(self) -> None:
         """Send the delayed acks with the next ``flush``."""
         self.has_scheduled_acks = False
-        self._expedite()
+        self._flush_soon()
 
-    def _expedite(self) -> None:
+    def _flush_soon(self) -> None:
         if self.pending:
             self.is_due = True
             if not self._link.is_flush_scheduled:  # This saves a call for each ack.
@@ -105,7 +105,7 @@ class LinkSettlements:
         """Send a consumer's delayed acks if a delivery has used up too much of its credit."""
         delayed = self.pending.get((number, _ACK))
         if delayed and not _can_acks_wait(consumer, len(delayed)):
-            self._expedite()
+            self._flush_soon()
 
     def send_pending(self) -> None:
         settling, self.pending = self.pending, {}
@@ -114,9 +114,9 @@ class LinkSettlements:
         for (number, outcome), positions in settling.items():
             settled = _sorted_runs(positions)
             for start in range(0, len(settled), m.MAX_RUNS):
-                self._number += 1
+                self._report_number += 1
                 part = settled[start : start + m.MAX_RUNS]
-                message = m.Settle(self._link.group, self._number, number, outcome, part)
+                message = m.Settle(self._link.group, self._report_number, number, outcome, part)
                 # Requeues need no resending: the next leader requeues every message that is not reported as
                 # held.
                 if outcome in (Outcome.ACK, Outcome.REJECT):
@@ -126,12 +126,12 @@ class LinkSettlements:
             if linked is not None and linked.holder and not linked.consumer.unsettled:
                 consumers.forget(number)
 
-    def return_unwanted(self, message: m.Deliver | m.GetResponse) -> None:
+    def requeue_undelivered(self, message: m.Deliver | m.GetResponse) -> None:
         """Requeue deliveries that were in transit when their consumer left or their get timed out."""
-        self._number += 1
+        self._report_number += 1
         unsent_runs = [(first, first + len(ends)) for first, _, ends, _ in message.pieces]
         self._link.send_to_leader(
-            m.Settle(self._link.group, self._number, message.consumer, Outcome.UNSENT, unsent_runs)
+            m.Settle(self._link.group, self._report_number, message.consumer, Outcome.UNSENT, unsent_runs)
         )
 
     def resend(self, leader: int) -> None:

@@ -42,7 +42,7 @@ class Publishes:
         self._origin_nodes: dict[int, int] = {}
         self.batches: deque[bytes] = deque()
         """The accepted batches that are not proposed yet."""
-        self._inspections: deque[tuple[list[DeduplicationKey], bool]] = deque()
+        self._batch_properties: deque[tuple[list[DeduplicationKey], bool]] = deque()
         """For each batch in ``batches``, its deduplication keys and whether it has a high-priority message."""
         self.has_seen_high_priority = False
         """True once this leader has accepted a high-priority message for a quorum queue."""
@@ -88,7 +88,7 @@ class Publishes:
         self.batches.append(batch)
         is_high = self._limits.settings.has_priority_tiers and has_high_priority(batch)
         self.has_seen_high_priority |= is_high
-        self._inspections.append((self._deduplication_keys(batch), is_high))
+        self._batch_properties.append((self._deduplication_keys(batch), is_high))
         self._uncommitted_sizes.append(count)
         self.uncommitted_count += count
 
@@ -111,7 +111,7 @@ class Publishes:
 
     def _take_entry(self, now: int) -> bytes:
         accepted_count = self._limits.admit(self.batches[0])
-        keys, is_high = self._inspections.popleft()
+        keys, is_high = self._batch_properties.popleft()
         return entries.encode_publish(now, self.batches.popleft(), accepted_count, keys, is_high)
 
     def applied(self, result: Enqueued | OutOfOrder) -> None:

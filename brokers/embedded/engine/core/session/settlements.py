@@ -151,7 +151,7 @@ class Settlements:
             elif settled:
                 self._limits.on_rejected(settled)
         if consumer is not None:
-            if not consumer.is_windowed:
+            if not consumer.has_socket_credit:
                 self._dispatcher.grant(consumer, reported_count)
             if consumer.stale_unacked:
                 consumer.stale_unacked = max(
@@ -191,7 +191,7 @@ class Settlements:
                 continue
             first, end = run
             budget -= end - first
-            park = self._limits.parks_returns and reason is ReturnReason.FAILED
+            park = self._limits.defers_requeues and reason is ReturnReason.FAILED
             requeued = self._dispatcher.release([(first, end)], park, seen=reason is not ReturnReason.UNSENT)
             self._recorder.record(event, recipient, requeued)
             self._limits.may_exceed_limit = True
@@ -202,7 +202,7 @@ class Settlements:
                 # As in RabbitMQ, the messages of a closed channel keep their place.
                 if event is MessageEvent.RETURNED and self._limits.requeues_to_back:
                     for run in requeued:
-                        self._dispatcher.bound_for_back.add(*run)
+                        self._dispatcher.pending_requeues_to_back.add(*run)
         return bool(self.pending_returns)
 
     def take_return_entries(self, now: int) -> list[bytes]:

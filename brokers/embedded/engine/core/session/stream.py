@@ -255,7 +255,7 @@ def _with_offset(position: int, header: bytes) -> bytes:
     return rewrite_header(header, {OFFSET_ARGUMENT: encode_long_field(OFFSET_ARGUMENT, position)})
 
 
-def _may_be_after(read: Callable[[int], EntryMessages], entry: int, stamp: int) -> bool:
+def _may_be_published_since(read: Callable[[int], EntryMessages], entry: int, stamp: int) -> bool:
     """Return whether the entry was published at or after ``stamp``, or its time is lost."""
     try:
         return read(entry).stamp >= stamp
@@ -279,13 +279,13 @@ def position_at(state: QueueState, read: Callable[[int], EntryMessages], stamp: 
         high = high if following is None else max(low, following.position)
     while low < high:
         entry, base, size = state.index.find((low + high) // 2)
-        if _may_be_after(read, entry, earliest):
+        if _may_be_published_since(read, entry, earliest):
             high = max(low, base)
         else:
             low = min(high, base + size)
     while low < state.next_position:
         entry, base, size = state.index.find(low)
-        if _may_be_after(read, entry, stamp):
+        if _may_be_published_since(read, entry, stamp):
             break
         low = base + size
     return low

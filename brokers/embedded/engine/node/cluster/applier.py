@@ -68,7 +68,7 @@ class Applier:
             if entry.kind == KIND_DATA and (boot := self._service.apply(entry.payload)) is not None:
                 for node in self._metadata.state.nodes.values():
                     if node.boot == boot:
-                        self._lease.note_submitter(node.id)
+                        self._lease.record_submitter(node.id)
             self._snapshots.metadata_applied(entry.index)
         self._lease.applied()
         self._broker.requests.resume()
@@ -90,7 +90,7 @@ class Applier:
     def on_event(self, event: events.Event) -> None:
         self._broker.topology_changed(event)
         if not isinstance(event, events.QueueDeleted | events.QueueChanged | events.NodeChanged):
-            self._lease.note_addition()
+            self._lease.record_route_addition()
         if isinstance(event, events.QueueCreated):
             with self._queues.fences.guard(event.info.group):
                 self._lifecycle.queue_created(event.info)

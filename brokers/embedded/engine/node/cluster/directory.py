@@ -7,7 +7,7 @@ from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.local_node import LocalNode
 
 
-class Directory:
+class ClusterDirectory:
     """Looks up node names, queue names and reachable nodes in the metadata and the peer links."""
 
     def __init__(self, metadata: Metadata, local: LocalNode, peers: Peers) -> None:

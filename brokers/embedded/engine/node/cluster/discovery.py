@@ -58,7 +58,9 @@ class DiscoveryApi(Api):
     def _linked_boot(self, node: int) -> int:
         if node == self._local.me.id:
             return self._local.boot
-        return self._peers.links[node].boot if self._peers.silence(node) < SUSPECT_AFTER_S else 0
+        return (
+            self._peers.links[node].boot if self._peers.seconds_since_contact(node) < SUSPECT_AFTER_S else 0
+        )
 
 
 def record_removals(folder: Path, hosts: Iterable[str]) -> None:

@@ -44,7 +44,7 @@ class Isolation:
         self._lease = cluster.lease
         self._connections = connections
         self.timeout_s = env.MQ_ISOLATION_TIMEOUT
-        self._majority_heard_at = self._scheduler.awake()
+        self._majority_heard_at = self._scheduler.running_time()
         self.is_isolated = False
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
@@ -57,23 +57,25 @@ class Isolation:
         )
 
     def is_in_contact(self) -> bool:
-        return self._scheduler.awake() - self._majority_heard_at < LEASE_S
+        return self._scheduler.running_time() - self._majority_heard_at < LEASE_S
 
-    def _silence(self, peer: int | None) -> float:
-        return 0.0 if peer == self._local.me.id else self._peers.silence(peer or 0)
+    def _seconds_since_contact(self, peer: int | None) -> float:
+        return 0.0 if peer == self._local.me.id else self._peers.seconds_since_contact(peer or 0)
 
     def should_refuse_requests(self) -> bool:
-        return self._scheduler.awake() - self._majority_heard_at >= self.timeout_s * REFUSE_AFTER_FRACTION
+        return (
+            self._scheduler.running_time() - self._majority_heard_at >= self.timeout_s * REFUSE_AFTER_FRACTION
+        )
 
     def tick(self) -> None:
         """Close client connections while the node is isolated."""
-        now, voters = self._scheduler.awake(), self._lease.voters
-        silences = sorted(map(self._silence, voters))
+        now, voters = self._scheduler.running_time(), self._lease.voters
+        silences = sorted(map(self._seconds_since_contact, voters))
         if not self._local.ready.is_set():
             self._majority_heard_at = now
         elif silences:
             leader = self._replication.multi.leader_of(METADATA_GROUP)
-            silence = max(silences[len(voters) // 2], self._silence(leader))
+            silence = max(silences[len(voters) // 2], self._seconds_since_contact(leader))
             self._majority_heard_at = max(self._majority_heard_at, now - silence)
         is_isolated = now - self._majority_heard_at >= self.timeout_s
         if is_isolated != self.is_isolated:

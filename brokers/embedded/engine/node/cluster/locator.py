@@ -46,7 +46,7 @@ class _Hello(Struct):
     host: str
 
 
-class Sighting(NamedTuple):
+class DiscoveredNode(NamedTuple):
     """A remote node that has authenticated with its key at ``address``, and the ``host`` that it reports."""
 
     node_id: int
@@ -54,7 +54,7 @@ class Sighting(NamedTuple):
     address: str
 
 
-class Locator(Api):
+class PeerLocator(Api):
     """Searches for unreachable nodes, and records verified moves in ``cluster.json``."""
 
     def __init__(self, cluster: ClusterLayer, credentials: Credentials) -> None:
@@ -104,14 +104,14 @@ class Locator(Api):
             targets = {(node.host, node.peer) for node in missing}
             targets |= {(seed.host, seed.port or port) for seed in self._seeds for port in ports}
             for host, port in targets:
-                self._start_visit(tls, host, port)
+                self._start_host_exchange(tls, host, port)
             for peer in self._peers.links:
-                self._spawn(("ask", peer), partial(self._ask_peer, tls, peer, missing))
+                self._spawn(("ask", peer), partial(self._query_peer_for_hosts, tls, peer, missing))
 
     async def do_linked_hosts(self, command: api.GetLinkedHosts) -> api.LinkedHosts:
         return {"hosts": {str(node_id): host for node_id, host in self._peers.linked_hosts().items()}}
 
-    async def _ask_peer(self, tls: TlsContexts, peer: int, missing: list[NodeConfig]) -> None:
+    async def _query_peer_for_hosts(self, tls: TlsContexts, peer: int, missing: list[NodeConfig]) -> None:
         """Ask ``peer`` at which hosts it reaches the ``missing`` nodes, and contact those hosts.
 
         The metadata may be outdated, because a node commits its host only once it has a link to the leader.
@@ -123,35 +123,37 @@ class Locator(Api):
             return
         for node in missing:
             if host := hosts.get(str(node.id)):
-                self._start_visit(tls, host, node.peer)
+                self._start_host_exchange(tls, host, node.peer)
 
-    def _start_visit(self, tls: TlsContexts, host: str, port: int) -> None:
-        self._spawn(("visit", host, port), partial(self._visit, tls, host, port))
+    def _start_host_exchange(self, tls: TlsContexts, host: str, port: int) -> None:
+        self._spawn(("visit", host, port), partial(self._exchange_hosts, tls, host, port))
 
-    async def _visit(self, tls: TlsContexts, host: str, port: int) -> None:
+    async def _exchange_hosts(self, tls: TlsContexts, host: str, port: int) -> None:
         """Exchange hosts with the nodes that answer at ``host`` and have no link."""
-        for sighting in await self._survey(tls, host, port):
-            if sighting.node_id in self._peers.links:
+        for responder in await self._discover_nodes(tls, host, port):
+            if responder.node_id in self._peers.links:
                 continue
-            self._consider(tls, sighting.node_id, sighting.host)
-            endpoint = Endpoint(f"node {sighting.node_id}", sighting.address, port, node_id=sighting.node_id)
+            self._check_reported_host(tls, responder.node_id, responder.host)
+            endpoint = Endpoint(
+                f"node {responder.node_id}", responder.address, port, node_id=responder.node_id
+            )
             command = api.AnnounceHost(self._local.me.id, self._local.me.host)
             try:
                 await send_once(endpoint, self._credentials.secrets.current, tls.client, command)
             except (ControlError, NodeUnreachable) as error:
                 _log.debug("Cannot announce this node's host to %s: %s", endpoint, error)
 
-    async def _survey(self, tls: TlsContexts, host: str, port: int) -> list[Sighting]:
+    async def _discover_nodes(self, tls: TlsContexts, host: str, port: int) -> list[DiscoveredNode]:
         """Return the remote nodes that answer on ``port`` at any address of ``host``."""
         try:
             addresses = await resolver.resolve(host)
         except resolver.ResolutionError as error:
             _log.debug("Cannot look for nodes at %s: %s", host, error)
             return []
-        sightings = await asyncio.gather(*(self._identify(tls, address, port) for address in addresses))
-        return [sighting for sighting in sightings if sighting is not None]
+        responders = await asyncio.gather(*(self._identify(tls, address, port) for address in addresses))
+        return [responder for responder in responders if responder is not None]
 
-    async def _identify(self, tls: TlsContexts, address: str, port: int) -> Sighting | None:
+    async def _identify(self, tls: TlsContexts, address: str, port: int) -> DiscoveredNode | None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 stream = LineStream(*await asyncio.open_connection(address, port, ssl=tls.client))
@@ -163,7 +165,7 @@ class Locator(Api):
             node = self._remote_nodes().get(hello.id)
             if node is None or not self._peers.is_trusted(node.id, certificate):
                 return None
-            return Sighting(node.id, hello.host, address)
+            return DiscoveredNode(node.id, hello.host, address)
         except (ControlError, EOFError, OSError) as error:
             _log.debug("No node of this cluster answers at %s, port %s: %r", address, port, error)
             return None
@@ -175,9 +177,9 @@ class Locator(Api):
         if not _is_remote_host(host):
             raise bad_params(f"{host!r:.260} is not a DNS name or IP address that other machines can reach")
         if (tls := self._credentials.links) is not None:
-            self._consider(tls, node_id, host)
+            self._check_reported_host(tls, node_id, host)
 
-    def _consider(self, tls: TlsContexts, node_id: int, host: str) -> None:
+    def _check_reported_host(self, tls: TlsContexts, node_id: int, host: str) -> None:
         node = self._remote_nodes().get(node_id)
         if node is not None and host != node.host and _is_remote_host(host):
             self._spawn(("verify", node_id, host), partial(self._verify_move, tls, node, host))
@@ -194,8 +196,8 @@ class Locator(Api):
         # The nodes of one machine move together. Some may have been recorded at the new host already.
         staying = [other for other in machine if other.host != host]
         has_arrived, *answers_at_old_host = await asyncio.gather(
-            self._answers_at(tls, node, host),
-            *(self._answers_at(tls, other, other.host) for other in staying),
+            self._is_reachable_at(tls, node, host),
+            *(self._is_reachable_at(tls, other, other.host) for other in staying),
         )
         if self._remote_nodes().get(node.id) != node:
             return  # The metadata or another hint was faster.
@@ -212,16 +214,16 @@ class Locator(Api):
         else:
             await self._record_move(node, {other.id: host for other in machine})
 
-    async def _answers_at(self, tls: TlsContexts, node: NodeConfig, host: str) -> bool:
+    async def _is_reachable_at(self, tls: TlsContexts, node: NodeConfig, host: str) -> bool:
         """Return whether ``node`` answers at ``host`` and reports it as its own.
 
         After a change from an IP address to a name, the same process still answers at the old address.
         """
-        sightings = await self._survey(tls, host, node.peer)
-        return any(sighting.node_id == node.id and sighting.host == host for sighting in sightings)
+        responders = await self._discover_nodes(tls, host, node.peer)
+        return any(responder.node_id == node.id and responder.host == host for responder in responders)
 
     def _is_linked_elsewhere(self, node: NodeConfig, host: str) -> bool:
-        is_responsive = self._peers.silence(node.id) < SUSPECT_AFTER_S
+        is_responsive = self._peers.seconds_since_contact(node.id) < SUSPECT_AFTER_S
         return is_responsive and self._peers.links[node.id].host != host
 
     async def _record_move(self, node: NodeConfig, moves: dict[int, str]) -> None:

@@ -90,7 +90,7 @@ class LostNodes:
         return self._metadata.state.nodes.keys() - self._directory.live_nodes() - self._retry_at.keys()
 
     def tick(self) -> None:
-        now, has_lease = self._scheduler.awake(), self._lease.is_valid()
+        now, has_lease = self._scheduler.running_time(), self._lease.is_valid()
         for other in list(self._metadata.state.nodes.values()):
             if other.id == self._local.me.id or other.id in self._peers.links:
                 self._absent_since.pop(other.id, None)

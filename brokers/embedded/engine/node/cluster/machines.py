@@ -25,7 +25,7 @@ from brokers.embedded.engine.config import (
     NodeConfig,
 )
 from brokers.embedded.engine.control import api, protocol
-from brokers.embedded.engine.control.join_secret import check_shown_certificate
+from brokers.embedded.engine.control.join_secret import check_presented_certificate
 from brokers.embedded.engine.control.protocol import (
     JOIN_SECRET,
     ControlError,
@@ -48,7 +48,7 @@ from brokers.embedded.engine.node.cluster.admissions import (
 )
 from brokers.embedded.engine.node.cluster.discovery import record_removals
 from brokers.embedded.engine.node.cluster.peers import JSON
-from brokers.embedded.engine.node.cluster.rpc import Api, Committer, report_time
+from brokers.embedded.engine.node.cluster.rpc import Api, Committer, parse_report_time
 from brokers.embedded.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
 from brokers.embedded.engine.node_names import name_for_host, numbered_name
 from brokers.environment import MAX_NODES, ZONE_PATTERN
@@ -212,7 +212,7 @@ class Machines(Api):
         await self._save_report(REMOVALS, command.report)
 
     async def _save_report(self, kind: str, report: api.Table) -> None:
-        await asyncio.to_thread(self._local.config.save_report, kind, report_time(report), dict(report))
+        await asyncio.to_thread(self._local.config.save_report, kind, parse_report_time(report), dict(report))
 
     def revoke_invitations(self) -> None:
         self._invitations.clear()
@@ -226,7 +226,7 @@ class Machines(Api):
         if name is None:
             return None
         secret = self._invitation_secret(name)
-        check_shown_certificate(hello, None if links is None else links.own_certificate)
+        check_presented_certificate(hello, None if links is None else links.own_certificate)
         return secret
 
     def _invitation_secret(self, name: object) -> bytes:

@@ -64,7 +64,7 @@ class Memberships:
         """True while a command of this node is pending. The desired state is rechecked afterward."""
         self._left_groups: set[object] = set()
         """The groups that this node left through commands that it has not reapplied since it started."""
-        self._unscanned: list[int] = []
+        self._unreadable_indexes: list[int] = []
         """The indexes of damaged metadata entries that could not be scanned.
 
         They may remove this node from groups.
@@ -79,16 +79,16 @@ class Memberships:
         """
         replication = self._replication
         status = replication.multi.status(METADATA_GROUP)
-        self._unscanned = list(range(status.applied + 1, status.last + 1))
+        self._unreadable_indexes = list(range(status.applied + 1, status.last + 1))
         self._scan()
 
     def _scan(self) -> None:
-        indexes, self._unscanned = self._unscanned, []
+        indexes, self._unreadable_indexes = self._unreadable_indexes, []
         for index in indexes:
             try:
                 (entry,) = self._replication.log.read(METADATA_GROUP, index, index, 0)
             except UnreadableRecord:
-                self._unscanned.append(index)
+                self._unreadable_indexes.append(index)
                 continue
             except LookupError:
                 continue  # A leader has replaced the entry, or a snapshot covers it.
@@ -107,7 +107,7 @@ class Memberships:
         """
         self._scan()
         if (
-            self._unscanned
+            self._unreadable_indexes
             or info.group in self._left_groups
             or info.group in self._metadata.state.relocated_groups
         ):

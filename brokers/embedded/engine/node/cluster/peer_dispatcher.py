@@ -8,7 +8,7 @@ from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.metadata_forwarder import MetadataForwarder
 from brokers.embedded.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, RAFT, REPLY, SESSION
 from brokers.embedded.engine.node.layers import ClusterLayer
-from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.queues.manager import Queues
 
 
@@ -20,7 +20,7 @@ class PeerDispatcher:
         cluster: ClusterLayer,
         queues: Queues,
         machines: Machines,
-        replies: Replies,
+        replies: DirectReplies,
         forwarder: MetadataForwarder,
         *,
         on_json: Callable[[int, bytes], None],

@@ -36,7 +36,7 @@ from brokers.embedded.engine.node.scheduler import TICK_S
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
 
-RAFT, SESSION, JSON, REPLY, LEASE, DELIVERY, ALIVE, TAKEN, COMMAND, RELAY = range(10)
+RAFT, SESSION, JSON, REPLY, LEASE, DELIVERY, ALIVE, WINDOW_ACK, COMMAND, RELAY = range(10)
 """The channels of a link.
 
 RAFT: consensus. SESSION: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
@@ -56,7 +56,7 @@ SUSPECT_AFTER_S: Final = 0.8
 
 That happens before ``LINK_TIMEOUT_TICKS``, so the peer's consumers keep their messages.
 """
-MIN_CARRIER_AGE_TICKS: Final = 150
+MIN_RELAY_LINK_AGE_TICKS: Final = 150
 """Minimum age of a direct link (3 s) before it carries relayed traffic.
 
 After a restart or a partition, the missing direct link usually connects within this time, so no relay is needed.
@@ -71,7 +71,7 @@ can freeze without notice.
 Counting ticks lets a node that was paused itself read its sockets first.
 """
 
-_TAKEN_FRAME = Struct(">Q")
+_WINDOW_ACK_FRAME = Struct(">Q")
 _POSITION_FRAME = Struct(">QQ")
 _log = logging.getLogger(__name__)
 
@@ -158,13 +158,13 @@ class PeerLink(asyncio.Protocol):
             return
         taken = self._inbox.take_ack()
         if taken is not None:
-            self.outbox.put(TAKEN, (_TAKEN_FRAME.pack(taken),))
+            self.outbox.put(WINDOW_ACK, (_WINDOW_ACK_FRAME.pack(taken),))
         if taken is not None or self.outbox.is_window_full:
             self.flush()
 
     def _dispatch(self, channel: int, frame: bytes, rest: bytes) -> None:
-        if channel == TAKEN:
-            self.outbox.on_ack(*_TAKEN_FRAME.unpack(frame))
+        if channel == WINDOW_ACK:
+            self.outbox.on_ack(*_WINDOW_ACK_FRAME.unpack(frame))
         elif channel == ALIVE:
             self._peers.record_position(self.node, self.boot, _POSITION_FRAME.unpack(frame))
         elif channel == RELAY:
@@ -316,7 +316,7 @@ class Peers:
         """Nodes redial immediately, so a repeated reason is logged only once."""
         self._ticks = 0
         self._peer_configs: dict[int, NodeConfig] = {}
-        self._rotating: Mapping[str, Collection[str]] = {}
+        self._rotating_certificates: Mapping[str, Collection[str]] = {}
         self.relay = Relay(self._send_relayed, self._can_relay, lambda peer: PeerLink(self, None))
         self.stopped: set[int] = set()
         """Nodes on this machine whose process has ended: they closed their link and then refused a connection.
@@ -325,7 +325,7 @@ class Peers:
         """
         self._probes: dict[int, asyncio.Task[None]] = {}
 
-    def silence(self, node: int) -> float:
+    def seconds_since_contact(self, node: int) -> float:
         """Return the seconds since data arrived from ``node``, or infinity without a link."""
         link = self.links.get(node)
         return inf if link is None else link.silent_ticks * TICK_S
@@ -333,7 +333,7 @@ class Peers:
     def linked_hosts(self) -> dict[int, str]:
         """Return the hosts that the responsive peers report for themselves, by node ID."""
         links = self.links.items()
-        return {node: link.host for node, link in links if self.silence(node) < SUSPECT_AFTER_S}
+        return {node: link.host for node, link in links if self.seconds_since_contact(node) < SUSPECT_AFTER_S}
 
     def certificate_of(self, node: int) -> str:
         other = self._peer_configs.get(node)
@@ -407,7 +407,7 @@ class Peers:
             return f"the peer is node {node_id}, but node {expected} was expected"
         known = self._peer_configs.get(node_id)
         if self._tls is not None and known is not None and (host := hello.get("host")) != known.host:
-            # It may be a copy of that node. ``Locator`` decides.
+            # It may be a copy of that node. ``PeerLocator`` decides.
             return f"the move of {known.name} from {known.host} to {host!r:.260} is not verified yet"
         return ""
 
@@ -418,11 +418,11 @@ class Peers:
         )
 
     def _certificates(self, node: NodeConfig) -> set[str]:
-        return machine_keys.accepted_certificates(node.certificate, self._rotating.values())
+        return machine_keys.accepted_certificates(node.certificate, self._rotating_certificates.values())
 
     def trust(self, rotating: Mapping[str, Collection[str]]) -> None:
         """Accept the members' certificates and, during a rotation, the ``rotating`` ones of their machines."""
-        self._rotating = rotating
+        self._rotating_certificates = rotating
         if self._tls is not None:
             me = replace(self._me, certificate=self._tls.own_certificate)
             self._tls.set_trusted(
@@ -469,7 +469,7 @@ class Peers:
         ]:
             self._dialers.pop(outdated).cancel()
         self._peer_configs = members
-        self.trust(self._rotating)
+        self.trust(self._rotating_certificates)
         for node_id in [node_id for node_id in self.links if node_id not in members]:
             self.links[node_id].close()
         for node_id, other in members.items():
@@ -488,7 +488,7 @@ class Peers:
         was_missing = False
         while not self._closing:
             await asyncio.sleep(RELAY_AFTER_S)
-            is_missing = self.silence(node) >= SUSPECT_AFTER_S and (link is None or link.closed)
+            is_missing = self.seconds_since_contact(node) >= SUSPECT_AFTER_S and (link is None or link.closed)
             relays = sorted(filter(self._can_relay, self.links)) if is_missing and was_missing else []
             was_missing = is_missing
             if relays:
@@ -497,8 +497,8 @@ class Peers:
 
     def _can_relay(self, node: int) -> bool:
         link = self.links.get(node)
-        is_direct = link is not None and not link.via and link.age_ticks >= MIN_CARRIER_AGE_TICKS
-        return is_direct and self.silence(node) < SUSPECT_AFTER_S / 2
+        is_direct = link is not None and not link.via and link.age_ticks >= MIN_RELAY_LINK_AGE_TICKS
+        return is_direct and self.seconds_since_contact(node) < SUSPECT_AFTER_S / 2
 
     def _send_relayed(self, node: int, parts: list[bytes], lane: int) -> bool:
         link = self.links.get(node)

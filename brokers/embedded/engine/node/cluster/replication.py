@@ -1,4 +1,4 @@
-"""The Raft driver: performs the log writes, sends and applies that the multi-Raft core (``Multi``) requests."""
+"""The Raft driver: performs the log writes, sends and applies that the multi-Raft core (``MultiRaft``) requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.raft.messages import (
     decode,
     encode,
 )
-from brokers.embedded.engine.core.raft.multi import Multi
+from brokers.embedded.engine.core.raft.multi import MultiRaft
 from brokers.embedded.engine.core.raft.records import (
     METADATA_GROUP,
     Entry,
@@ -120,9 +120,9 @@ class Replication:
         Replicas that appear to be new may then have voted and acknowledged entries.
         """
         # Clients wait for topology changes on every node: see ``core.lease``.
-        settings = Settings(eager_groups=frozenset({METADATA_GROUP}))
+        settings = Settings(low_latency_groups=frozenset({METADATA_GROUP}))
         settings = replace(settings, max_inflight_bytes=scale_buffer(settings.max_inflight_bytes))
-        self.multi = Multi(me, boot, self.log, random.Random(), settings)  # noqa: S311  # for timeouts
+        self.multi = MultiRaft(me, boot, self.log, random.Random(), settings)  # noqa: S311  # for timeouts
         self.elections = 0
         """The number of elections that this node has started, across all groups."""
         self.has_unwritten_records = False
@@ -138,7 +138,7 @@ class Replication:
         """
         self._stalled: dict[int, tuple[int, int]] = {}
         """Committed entries that cannot be applied until the first of them is repaired."""
-        self._stand_ins: dict[int, dict[int, Entry]] = {}
+        self._placeholders: dict[int, dict[int, Entry]] = {}
         """The entries to apply in place of lost ones, by group and index."""
         self.frozen_groups: set[int] = set()
         self._pending_release: dict[int, int] = {}
@@ -172,7 +172,7 @@ class Replication:
         return self.multi.propose(group, payload)
 
     def suspicion_count(self) -> int:
-        """Return how often this node had reason to suspect that it was deposed. See ``Multi.suspicion_count``."""
+        """Return how often this node may have been deposed. See ``MultiRaft.suspicion_count``."""
         return self.multi.suspicion_count(self._loop.time())
 
     def snapshot(self, group: int, index: int, state: bytes, keep_from: int) -> None:
@@ -223,16 +223,16 @@ class Replication:
         self.multi.remove_group(group)
 
     def _forget_unapplied(self, group: int) -> None:
-        for table in (self._unapplied, self._deferred, self._stalled, self._stand_ins):
+        for table in (self._unapplied, self._deferred, self._stalled, self._placeholders):
             table.pop(group, None)
 
     def stalled_at(self, group: int) -> int | None:
         """Return the index of the damaged entry at which applying has stopped, or None."""
         return self._stalled[group][0] if group in self._stalled else None
 
-    def add_stand_in(self, entry: Entry) -> None:
+    def add_placeholder(self, entry: Entry) -> None:
         """Apply ``entry`` in place of the lost one with its index and term, once that is committed."""
-        self._stand_ins.setdefault(entry.group, {})[entry.index] = entry
+        self._placeholders.setdefault(entry.group, {})[entry.index] = entry
 
     def resume_stalled(self) -> None:
         """Try again to apply the entries that were damaged."""
@@ -443,11 +443,11 @@ class Replication:
             try:
                 entries = self.log.read(group, low, high, APPLY_BATCH_BYTES)
             except UnreadableRecord:
-                stand_in = self._stand_ins.get(group, {}).pop(low, None)
-                if stand_in is None or stand_in.term != self.log.term_at(group, low):
+                placeholder = self._placeholders.get(group, {}).pop(low, None)
+                if placeholder is None or placeholder.term != self.log.term_at(group, low):
                     self._stalled[group] = low, high
                     return
-                entries = [stand_in]
+                entries = [placeholder]
             state_machines.on_entries(group, entries)
             low = entries[-1].index + 1
             if low <= high and time.monotonic() >= deadline:

@@ -37,7 +37,7 @@ from brokers.embedded.engine.node.listeners.requests import OutcomeUnknownError,
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
-    from brokers.embedded.engine.node.cluster.directory import Directory
+    from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
     from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
     from brokers.embedded.engine.node.local_node import LocalNode
     from brokers.embedded.engine.node.scheduler import Scheduler
@@ -64,14 +64,14 @@ calling_user: ContextVar[str] = ContextVar("calling_user", default="")
 _log = logging.getLogger(__name__)
 
 
-class Calls:
+class RpcDispatcher:
     """The registry of control API ``methods``, and the RPC client and server for calls between nodes."""
 
     def __init__(
         self,
         metadata: Metadata,
         local: LocalNode,
-        directory: Directory,
+        directory: ClusterDirectory,
         peers: Peers,
         lease: TopologyLease,
         run_with_token: Callable[[str, Params, Method], Awaitable[object]],
@@ -299,7 +299,7 @@ class Committer:
         return value
 
 
-def report_time(report: api.Table) -> int:
+def parse_report_time(report: api.Table) -> int:
     """Return the time that identifies an audit report. Raises ControlError ``bad-params``."""
     return validate(report.get("at"), api.Natural, "at")
 

@@ -55,7 +55,7 @@ class Snapshots:
         self._segment = 0
         self._segment_started_at = 0.0
         """The time at which the start of the newest log segment was noticed."""
-        self._unread_until = 0.0
+        self._retain_unread_until = 0.0
         self._is_disk_low = False
         self._index_runs = 0
         """The total length of the position indexes of all replicas."""
@@ -66,7 +66,7 @@ class Snapshots:
 
         They are not retained when the disk is low. The archiver must then start from a new base snapshot.
         """
-        self._unread_until = until
+        self._retain_unread_until = until
 
     def metadata_applied(self, index: int) -> None:
         """Record that the metadata has been applied up to ``index``."""
@@ -125,12 +125,16 @@ class Snapshots:
         state.retain_from = self._retain_from(replica)
         if state.retain_from is not None:
             state.retain_from = max(state.retain_from, self._first_position_within_memory(replica, now))
-        held = replica.held_from(now)
+        held = replica.first_held_position(now)
         if held is not None and (state.retain_from is None or held < state.retain_from):
             state.retain_from = held
         # Must precede the dump, so that the snapshot omits the messages that this releases.
         keep_from = state.keep_from()
-        if replica.read_up_to is not None and now < self._unread_until and self._retention_factor() > 0.0:
+        if (
+            replica.read_up_to is not None
+            and now < self._retain_unread_until
+            and self._retention_factor() > 0.0
+        ):
             # An archiver that is new or was away may be behind entries that were released long ago.
             first_index = self._replication.multi.status(replica.group).first
             keep_from = min(keep_from, max(first_index, replica.read_up_to + 1))
@@ -168,7 +172,7 @@ class Snapshots:
         if excess <= 0:
             return 0
         self._index_runs -= excess
-        return index.start_of_last(len(index) - excess)
+        return index.start_of_last_runs(len(index) - excess)
 
     def _retention_factor(self) -> float:
         """Return the fraction of the configured retention that the disk allows, from 0 to 1.

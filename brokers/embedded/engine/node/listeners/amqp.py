@@ -80,7 +80,7 @@ class AmqpSocket(asyncio.Protocol):
         is_tunneled: bool = False,
     ) -> None:
         self._is_tunneled = is_tunneled
-        self._awake = scheduler.awake
+        self._running_time = scheduler.running_time
         self._wake_node = scheduler.wake
         self._is_established = False
         self._queues = queues
@@ -118,7 +118,7 @@ class AmqpSocket(asyncio.Protocol):
             peer=f"{peer[0]}:{peer[1]} -> {local_address[0]}:{local_address[1]}",
             loopback=is_loopback,
             tls=transport.get_extra_info("ssl_object") is not None,
-            now=self._awake(),
+            now=self._running_time(),
         )
         connection.is_tunneled = self._is_tunneled
         if connection.tls and not self._is_tunneled and self._config.tls is not None:
@@ -167,7 +167,7 @@ class AmqpSocket(asyncio.Protocol):
         connection = self.connection
         connection.counts.received += len(data)
         try:
-            connection.receive(data, self._awake())
+            connection.receive(data, self._running_time())
             if not connection.user and connection.counts.received > MAX_UNAUTHENTICATED_BYTES:
                 connection.end(f"more than {MAX_UNAUTHENTICATED_BYTES} bytes before authentication")
         except Exception as error:
@@ -188,7 +188,7 @@ class AmqpSocket(asyncio.Protocol):
         undelivered_bytes = unsent_bytes and unsent_bytes + self._kernel_unacked_bytes()
         self.connection.call_isolated(
             self.connection.tick,
-            self._awake(),
+            self._running_time(),
             is_reading=not self._is_reading_paused,
             buffered_bytes=undelivered_bytes,
         )

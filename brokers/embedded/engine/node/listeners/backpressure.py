@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.client import ClientChannel, ClientConnection
 from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.node.queues.targets import Gather
+from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ class QueueBackpressure:
 
     def tick(self) -> None:
         """Find queues whose publishes have stalled, and unblock the publishers of those that have recovered."""
-        now = self._scheduler.awake()
+        now = self._scheduler.running_time()
         if now < self._check_at:
             return
         self._check_at = now + CHECK_INTERVAL_S
@@ -128,7 +128,7 @@ class QueueBackpressure:
         for link in self._stalled:
             link.is_congested = False
         previous, self._backlogs, self._stalled = self._backlogs, {}, []
-        for link in self._queues.load.links:
+        for link in self._queues.publish_backlog.links:
             backlog = previous.get(link)
             if backlog is None or backlog.committed != link.publishes.committed_batches:
                 backlog = _Backlog(link.publishes.committed_batches, now, now)
@@ -140,6 +140,9 @@ class QueueBackpressure:
 
 
 def _awaiting_confirms(link: QueueLink) -> set[ClientConnection]:
-    sinks = (sink.publisher if isinstance(sink, Gather) else sink for sink in link.publishes.waiting_sinks)
+    sinks = (
+        sink.publisher if isinstance(sink, ConfirmAggregator) else sink
+        for sink in link.publishes.waiting_sinks
+    )
     # Only a client's channel has a connection. The broker's own publishers have none.
     return {connection for sink in sinks if (connection := getattr(sink, "connection", None)) is not None}

@@ -31,7 +31,7 @@ from brokers.embedded.engine.node.cluster.metadata_service import MetadataServic
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 from brokers.embedded.engine.node.listeners.client_registry import ClientRegistry
 from brokers.embedded.engine.node.listeners.counters import Counters
-from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.listeners.event_exchange import EventExchange
 from brokers.embedded.engine.node.listeners.firehose import Firehose
 from brokers.embedded.engine.node.listeners.logins import Logins
@@ -87,7 +87,7 @@ class NodeBroker:
         queues: Queues,
         isolation: Isolation,
         backpressure: QueueBackpressure,
-        replies: Replies,
+        replies: DirectReplies,
         clients: ClientControls,
         console: Keyring,
         oauth: OAuthSettings | None,
@@ -99,7 +99,7 @@ class NodeBroker:
         self._metadata = metadata
         self._replies = replies
         self._isolation = isolation
-        self.requests = Requests(scheduler.awake, isolation.should_refuse_requests)
+        self.requests = Requests(scheduler.running_time, isolation.should_refuse_requests)
         self.connections = connections
         """Open connections and their IDs."""
         self.flow = clients.flow
@@ -290,5 +290,5 @@ class NodeBroker:
     def _update_tracing(self, connection: Connection, vhost: str) -> None:
         connection.on_sent = self.firehose.delivered if self.firehose.is_enabled(vhost) else None
 
-    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
+    def authorize_tx_publish(self, channel: Channel, route: bytes, header: bytes) -> None:
         self.revocation.check_publish(channel.connection, route, header)

@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.metadata.policies import MAX_CHANNELS, MAX_CON
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.cluster.directory import Directory
+    from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
 
 Connection = TypeVar("Connection", bound=ClientConnection)
 
@@ -23,7 +23,7 @@ class ClientRegistry(Generic[Connection]):
     """Indexes a node's connections. ``connections`` maps the open ones to their IDs."""
 
     def __init__(
-        self, metadata: Metadata, boot: int, directory: Directory, connections: dict[Connection, str]
+        self, metadata: Metadata, boot: int, directory: ClusterDirectory, connections: dict[Connection, str]
     ) -> None:
         self._metadata = metadata
         self._boot = boot

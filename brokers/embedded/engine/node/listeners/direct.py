@@ -51,7 +51,7 @@ class DirectConnection:
         """The payloads of the frames that were received but not yet read."""
         self._has_output = asyncio.Event()
         self._connection = connection = Connection(
-            broker, settings, peer=peer, loopback=False, tls=False, now=scheduler.awake()
+            broker, settings, peer=peer, loopback=False, tls=False, now=scheduler.running_time()
         )
         connection.client_properties = {"capabilities": {"connection.blocked": True}}
         connection.is_direct = True
@@ -107,7 +107,7 @@ class DirectConnection:
         return Content(header, b"".join(parts))
 
     def _write(self, data: bytes) -> None:
-        self._connection.call_isolated(self._connection.receive, data, self._scheduler.awake())
+        self._connection.call_isolated(self._connection.receive, data, self._scheduler.running_time())
         self._scheduler.wake()
 
     async def _next_payload(self) -> memoryview:

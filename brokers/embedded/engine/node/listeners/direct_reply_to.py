@@ -54,7 +54,7 @@ class ReplyQueue:
         done(True)
 
 
-class Replies:
+class DirectReplies:
     """The reply addresses of this node's channels, and the routing of replies to other nodes.
 
     ``send(node, parts, address)`` sends a frame to a peer, in order with the other frames for that address,
@@ -198,7 +198,7 @@ class ReplyTarget:
 
     __slots__ = ("_address", "_replies")
 
-    def __init__(self, replies: Replies, address: str) -> None:
+    def __init__(self, replies: DirectReplies, address: str) -> None:
         self._replies = replies
         self._address = address
 

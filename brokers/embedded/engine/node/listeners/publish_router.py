@@ -24,19 +24,19 @@ from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.core.routing.traffic import PublishTraffic
 from brokers.embedded.engine.node.listeners.direct_reply_to import (
     ADDRESS_PREFIX,
-    Replies,
+    DirectReplies,
     ReplyTarget,
     is_reachable_from,
 )
 from brokers.embedded.engine.node.listeners.firehose import Firehose
 from brokers.embedded.engine.node.queues.targets import (
     ComputedTarget,
+    ConfirmAggregator,
     FanoutTarget,
-    Gather,
-    NoTarget,
     QueueTarget,
     RewritingTarget,
     SampledTarget,
+    UnroutableTarget,
     pin_target,
 )
 
@@ -58,7 +58,7 @@ class PublishRouter:
         me: int,
         queues: Queues,
         backpressure: QueueBackpressure,
-        replies: Replies,
+        replies: DirectReplies,
         firehose: Firehose,
         traffic: PublishTraffic,
     ) -> None:
@@ -72,9 +72,9 @@ class PublishRouter:
         self._traffic = traffic
         self._generation = 0
         self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
-        self._caching: set[ClientConnection] = set()
+        self._connections_with_cache: set[ClientConnection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
-        self._gathers: WeakKeyDictionary[ClientChannel, Gather] = WeakKeyDictionary()
+        self._aggregators: WeakKeyDictionary[ClientChannel, ConfirmAggregator] = WeakKeyDictionary()
 
     def on_topology_changed(self) -> None:
         """Invalidate the caches if the metadata that they depend on has changed.
@@ -88,22 +88,22 @@ class PublishRouter:
 
     def invalidate_routes(self) -> None:
         """Make all connections resolve their routes and check their headers again."""
-        caching, self._caching = self._caching, set()
+        caching, self._connections_with_cache = self._connections_with_cache, set()
         for connection in caching:
             connection.routes.clear()
             self._route_pool.release(connection.routes.clear)
             connection.checked_header = b""
 
     def forget_channel(self, channel: ClientChannel) -> None:
-        self._gathers.pop(channel, None)
+        self._aggregators.pop(channel, None)
 
     def forget_connection(self, connection: ClientConnection) -> None:
-        self._caching.discard(connection)
+        self._connections_with_cache.discard(connection)
         self._route_pool.release(connection.routes.clear)
         self._traffic.on_connection_closed(connection)
 
     def may_impersonate(self, connection: ClientConnection) -> bool:
-        self._caching.add(connection)
+        self._connections_with_cache.add(connection)
         principal = connection.principal
         account = self._metadata.state.users.get(principal) if isinstance(principal, str) else principal
         return account is not None and IMPERSONATOR in account.tags
@@ -130,7 +130,7 @@ class PublishRouter:
             target = self._target_for_queues(connection, vhost, exchange, queues)
             if visited:
                 target = self._sampled(target, vhost, visited)
-        self._caching.add(connection)
+        self._connections_with_cache.add(connection)
         connection.routes.store(route, target, len(queues or ()))
         self._route_pool.account(connection.routes.clear, connection.routes.memory_bytes())
         return target
@@ -200,14 +200,14 @@ class PublishRouter:
             target = (
                 QueueTarget(links[0], self._admit, flow)
                 if len(links) == 1
-                else FanoutTarget(links, self._gather, self._admit, flow)
+                else FanoutTarget(links, self._aggregator_for, self._admit, flow)
             )
         else:
-            target = NoTarget(flow)
+            target = UnroutableTarget(flow)
         return self._firehose.target(target, queues) if vhost.tracing else target
 
-    def _gather(self, channel: ClientChannel) -> Gather:
-        gather = self._gathers.get(channel)
-        if gather is None:
-            gather = self._gathers[channel] = Gather(channel)
-        return gather
+    def _aggregator_for(self, channel: ClientChannel) -> ConfirmAggregator:
+        aggregator = self._aggregators.get(channel)
+        if aggregator is None:
+            aggregator = self._aggregators[channel] = ConfirmAggregator(channel)
+        return aggregator

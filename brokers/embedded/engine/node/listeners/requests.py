@@ -125,7 +125,7 @@ class Request:
 
         return run
 
-    def mark_effective(self) -> None:
+    def mark_state_changed(self) -> None:
         """Record that the request has changed state, so that a later timeout is reported as an unknown outcome."""
         if self.last_sent_at is None:
             self.last_sent_at = -inf
@@ -157,13 +157,13 @@ class Request:
 class Requests:
     """The pending requests of a node.
 
-    ``clock()`` excludes time during which the process was paused. ``is_cut_off()`` reports that the node has had no
+    ``clock()`` excludes time during which the process was paused. ``is_isolated()`` means that the node has had no
     majority for so long that requests should fail without waiting for their timeout.
     """
 
-    def __init__(self, clock: Callable[[], float], is_cut_off: Callable[[], bool]) -> None:
+    def __init__(self, clock: Callable[[], float], is_isolated: Callable[[], bool]) -> None:
         self._clock = clock
-        self._is_cut_off = is_cut_off
+        self._is_isolated = is_isolated
         self._pending: dict[Request, None] = {}
         self._by_owner: dict[Hashable, Request] = {}
         self._deferred: dict[Request, tuple[Callable[[], bool], Callable[[], None]]] = {}
@@ -202,9 +202,9 @@ class Requests:
         now = self._clock()
         if now >= self._check_at:
             self._check_at = now + TIMEOUT_CHECK_INTERVAL_S
-            is_cut_off = self._is_cut_off()
+            is_isolated = self._is_isolated()
             for request in list(self._pending):
-                self._check_timeout(request, now, is_cut_off=is_cut_off)
+                self._check_timeout(request, now, is_isolated=is_isolated)
         self.resume()
 
     def resume(self) -> None:
@@ -216,12 +216,12 @@ class Requests:
                 del self._deferred[request]
                 request.step(resume)()
 
-    def _check_timeout(self, request: Request, now: float, *, is_cut_off: bool) -> None:
+    def _check_timeout(self, request: Request, now: float, *, is_isolated: bool) -> None:
         if now >= request.deadline:
             request.cancel()
             return
         if request.failure is None and request.dependency is not None:
-            reason = _timeout_reason(request.dependency, now - request.started_at, is_cut_off=is_cut_off)
+            reason = _timeout_reason(request.dependency, now - request.started_at, is_isolated=is_isolated)
             if reason:
                 request.withdraw()
                 request.failure = _failure(
@@ -268,13 +268,13 @@ class PendingCleanups:
             done()
 
 
-def _timeout_reason(dependency: Dependency, waited_s: float, *, is_cut_off: bool) -> str:
+def _timeout_reason(dependency: Dependency, waited_s: float, *, is_isolated: bool) -> str:
     """Return why a request fails now, or an empty string if it may wait longer."""
     name = dependency.name
     if dependency.has_leader():
         if waited_s >= LEADER_TIMEOUT_S:
             return f"{name} has a leader, which has not answered for {LEADER_TIMEOUT_S:g} s; check the nodes' disks"
-    elif is_cut_off:
+    elif is_isolated:
         return f"{name} is unavailable: this node cannot reach a majority of the cluster; try another node"
     elif waited_s >= NO_LEADER_TIMEOUT_S and dependency.needs_topology:
         return (

@@ -28,7 +28,7 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.core.session.stream import check_reader
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
-from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.listeners.requests import (
     Dependency,
     Request,
@@ -57,7 +57,7 @@ class Subscriptions:
         lease: TopologyLease,
         queues: Queues,
         isolation: Isolation,
-        replies: Replies,
+        replies: DirectReplies,
         topology: TopologyRequests,
         requests: Requests,
         activity: ClientActivity,

@@ -30,7 +30,7 @@ from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_no
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 from brokers.embedded.engine.node.listeners.counters import Counters
-from brokers.embedded.engine.node.listeners.direct_reply_to import Replies, is_reachable_from
+from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies, is_reachable_from
 from brokers.embedded.engine.node.listeners.requests import (
     CLUSTER,
     Dependency,
@@ -62,7 +62,7 @@ class TopologyRequests:
         cluster: ClusterLayer,
         service: MetadataService,
         queues: Queues,
-        replies: Replies,
+        replies: DirectReplies,
         connections: Mapping[Any, str],
         requests: Requests,
         counters: Counters,
@@ -71,7 +71,7 @@ class TopologyRequests:
         self._metadata = cluster.metadata
         self._me = cluster.local.me.id
         self._loop = cluster.scheduler.loop
-        self._awake = cluster.scheduler.awake
+        self._running_time = cluster.scheduler.running_time
         self._live_nodes = cluster.directory.live_nodes
         self._multi = multi = cluster.replication.multi
         self._service = service
@@ -277,15 +277,17 @@ class TopologyRequests:
             request.finish(decision)
         else:
             request.wait_for(self._cluster)
-            self._lease.await_additions(partial(request.step(request.finish), decision))
+            self._lease.await_route_additions(partial(request.step(request.finish), decision))
 
     def _commit(self, request: Request, command: commands.Command, then: Callable[[Result], None]) -> None:
         def applied(result: Result) -> None:
-            request.mark_effective()
+            request.mark_state_changed()
             then(result)
 
         serial = self._submit(commands.performed_by(command, request.user), request.step(applied))
-        request.wait_for(self._cluster, lambda: self._awake() if self._service.withdraw(serial) else None)
+        request.wait_for(
+            self._cluster, lambda: self._running_time() if self._service.withdraw(serial) else None
+        )
 
     def _submit(self, command: commands.Command, done: Callable[[Result], None]) -> int:
         """Submit a metadata command, and call ``done`` once no node can act on the previous metadata."""
@@ -310,7 +312,7 @@ class TopologyRequests:
                 retry()
             else:
                 if query.action != "count":
-                    request.mark_effective()
+                    request.mark_state_changed()
                 self._execute(request, query.then(messages, consumers), retry)
 
         if link.crashed:
@@ -321,7 +323,8 @@ class TopologyRequests:
         else:
             number = link.requests.count_or_purge(query.action == "purge", request.step(answer))
         request.wait_for(
-            queue_dependency(info, link), lambda: self._awake() if link.requests.withdraw(number) else None
+            queue_dependency(info, link),
+            lambda: self._running_time() if link.requests.withdraw(number) else None,
         )
 
 

@@ -24,11 +24,11 @@ from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route
 from brokers.embedded.engine.core.routing.taps import ExchangeTaps
-from brokers.embedded.engine.core.session.expiry_and_limits import DyingMessage
+from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
-from brokers.embedded.engine.node.queues.fences import Guard
+from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.forwarder import Forwarder
 
 RETRY_DELAY_MS = 1_000
@@ -47,7 +47,7 @@ class DeadLettering:
         metadata: Metadata,
         link: Callable[[QueueInfo], QueueLink],
         mark: Callable[[QueueLeader], None],
-        guard: Callable[[int], Guard],
+        guard: Callable[[int], QueueFaultGuard],
         taps: ExchangeTaps,
     ) -> None:
         self._metadata = metadata
@@ -78,7 +78,11 @@ class DeadLettering:
         self._publishers.pop(group, None)
 
     def _publish(
-        self, publisher: DeadLetterPublisher, info: QueueInfo, settings: QueueSettings, message: DyingMessage
+        self,
+        publisher: DeadLetterPublisher,
+        info: QueueInfo,
+        settings: QueueSettings,
+        message: PendingDeadLetter,
     ) -> None:
         dead_letter = build_dead_letter(
             message.route,
@@ -117,7 +121,11 @@ class DeadLettering:
         )
 
     def _retain(
-        self, publisher: DeadLetterPublisher, info: QueueInfo, message: DyingMessage, error: WorkLimitExceeded
+        self,
+        publisher: DeadLetterPublisher,
+        info: QueueInfo,
+        message: PendingDeadLetter,
+        error: WorkLimitExceeded,
     ) -> None:
         """Keep a dead letter that exceeded the routing work limit, and retry it later.
 
@@ -165,7 +173,10 @@ class DeadLetterPublisher:
     """
 
     def __init__(
-        self, leader: QueueLeader, mark: Callable[[QueueLeader], None], guard: Callable[[int], Guard]
+        self,
+        leader: QueueLeader,
+        mark: Callable[[QueueLeader], None],
+        guard: Callable[[int], QueueFaultGuard],
     ) -> None:
         self.leader = leader
         self.retries_rejected = False
@@ -183,7 +194,7 @@ class DeadLetterPublisher:
     def on_confirmed(self, positions: list[int | None]) -> None:
         """Settle the messages whose dead letters are committed or have no target."""
         with self._guard(self.leader.group):
-            self.leader.limits.on_dead_lettered(_stored(positions))
+            self.leader.limits.on_dead_lettered(_stored_positions(positions))
         self._mark(self.leader)
 
     def on_rejected(self, positions: list[int | None]) -> None:
@@ -192,9 +203,9 @@ class DeadLetterPublisher:
             self.on_confirmed(positions)
             return
         with self._guard(self.leader.group):
-            self.leader.limits.defer_dead_letters(_stored(positions), RETRY_DELAY_MS)
+            self.leader.limits.defer_dead_letters(_stored_positions(positions), RETRY_DELAY_MS)
         self._mark(self.leader)
 
 
-def _stored(positions: list[int | None]) -> list[int]:
+def _stored_positions(positions: list[int | None]) -> list[int]:
     return [position for position in positions if position is not None]

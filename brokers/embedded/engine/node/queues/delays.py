@@ -63,7 +63,7 @@ class Schedule:
     def __init__(self, limit: int = MAX_SCHEDULE_SIZE) -> None:
         self._limit = limit
         self._heap: list[tuple[int, int]] = []
-        self._horizon: tuple[int, int] | None = None
+        self._first_dropped: tuple[int, int] | None = None
         """The earliest (due, position) that was dropped. No item at or after it is retained."""
 
     def __len__(self) -> int:
@@ -71,7 +71,7 @@ class Schedule:
 
     def add(self, due: int, position: int) -> None:
         item = (due, position)
-        if self._horizon is not None and item >= self._horizon:
+        if self._first_dropped is not None and item >= self._first_dropped:
             return
         heappush(self._heap, item)
         self.resize(self._limit)
@@ -82,7 +82,7 @@ class Schedule:
         if len(self._heap) > limit:
             # In ascending order, so that the list is a heap again.
             self._heap = nsmallest(max(1, limit // 2) + 1, self._heap)
-            self._horizon = self._heap.pop()
+            self._first_dropped = self._heap.pop()
 
     def pop_due(self, now: int) -> int | None:
         """Remove and return the position of the next delayed message that is due, or None."""
@@ -94,14 +94,14 @@ class Schedule:
         """Return the earliest and the latest due time. Either is None if it is unknown or there is none."""
         if not self._heap:
             return None, None
-        return self._heap[0][0], max(self._heap)[0] if self._horizon is None else None
+        return self._heap[0][0], max(self._heap)[0] if self._first_dropped is None else None
 
     def needs_rescan(self, now: int) -> bool:
         """Return whether the log must be rescanned, because a message that was not scheduled may be due."""
-        return self._horizon is not None and not self._heap and now >= self._horizon[0]
+        return self._first_dropped is not None and not self._heap and now >= self._first_dropped[0]
 
 
-class Releaser:
+class DelayReleaser:
     """Releases the messages of one delayed exchange while this node leads its internal queue."""
 
     def __init__(
@@ -246,13 +246,13 @@ class Releaser:
 
 
 class Delays:
-    """All delayed exchanges of the cluster, with a ``Releaser`` for each one that this node leads."""
+    """All delayed exchanges of the cluster, with a ``DelayReleaser`` for each one that this node leads."""
 
     def __init__(self, metadata: Metadata, queues: Queues, loop: asyncio.AbstractEventLoop) -> None:
         self._metadata = metadata
         self._queues = queues
         self._loop = loop
-        self._releasers: dict[int, Releaser | None] = {}
+        self._releasers: dict[int, DelayReleaser | None] = {}
         self._continue_timer: asyncio.TimerHandle | None = None
         self._backoff = OverBudgetBackoff()
         self._max_scheduled = MAX_SCHEDULED_PER_NODE
@@ -268,14 +268,14 @@ class Delays:
     def remove(self, group: int) -> None:
         self._releasers.pop(group, None)
 
-    def releaser(self, group: int) -> Releaser | None:
-        """Return the ``Releaser`` of the delayed exchange ``group``, or None unless this node leads it."""
+    def releaser(self, group: int) -> DelayReleaser | None:
+        """Return the ``DelayReleaser`` of the delayed exchange ``group``, or None unless this node leads it."""
         leader, info = self._leader(group), self._metadata.state.by_group.get(group)
         releaser = self._releasers.get(group)
         if leader is None or info is None:
             releaser = None
         elif releaser is None or releaser.leader is not leader:
-            releaser = Releaser(
+            releaser = DelayReleaser(
                 self._queues.replicas[group], info, self._metadata, self._queues, self._backoff
             )
         self._releasers[group] = releaser

@@ -34,17 +34,17 @@ NODE_ERRORS = (StorageError, OSError, MemoryError)
 _log = logging.getLogger(__name__)
 
 
-def contain(group: int, error: Exception, on_fault: Callable[[int, Exception], None]) -> None:
+def report_queue_fault(group: int, error: Exception, on_fault: Callable[[int, Exception], None]) -> None:
     """Pass a queue's exception to ``on_fault``, or raise it again if it concerns the node.
 
-    The per-message path calls this from an ``except`` clause, which is cheaper than ``Guard``.
+    The per-message path calls this from an ``except`` clause, which is cheaper than ``QueueFaultGuard``.
     """
     if isinstance(error, NODE_ERRORS):
         raise error
     on_fault(group, error)
 
 
-class Guard:
+class QueueFaultGuard:
     """A context manager that passes a queue's exceptions to ``on_fault``. Node-level errors propagate."""
 
     __slots__ = ("_group", "_on_fault")
@@ -61,7 +61,7 @@ class Guard:
     ) -> bool:
         if not isinstance(error, Exception):
             return False
-        contain(self._group, error, self._on_fault)
+        report_queue_fault(self._group, error, self._on_fault)
         return True
 
 
@@ -81,9 +81,9 @@ class Fences:
         self._faults: dict[int, tuple[int, float]] = {}
         """The number of recent leader faults and the time of the last one, by group."""
 
-    def guard(self, group: int) -> Guard:
+    def guard(self, group: int) -> QueueFaultGuard:
         """Return a context manager that confines an exception to the queue ``group``, sparing the node."""
-        return Guard(group, self._on_fault)
+        return QueueFaultGuard(group, self._on_fault)
 
     def record_leader_fault(self, group: int) -> bool:
         """Count a fault of the queue's leader, and return whether the leader may be restarted."""
@@ -95,7 +95,7 @@ class Fences:
 
     def fence(self, group: int, fault: str, *, is_damage: bool = False, is_replaceable: bool = False) -> None:
         """Fence this node's replica because of ``fault``: from now on it only stores entries and votes."""
-        self.lift(group)
+        self.unfence(group)
         self.local[group] = fault.encode("ascii", "backslashreplace").decode()[:MAX_FAULT_LENGTH]
         if is_damage:
             self.damaged.add(group)
@@ -106,7 +106,7 @@ class Fences:
         """Return whether the state of this node's replica is correct, so that it may apply entries."""
         return group not in self.local or group in self.damaged
 
-    def lift(self, group: int) -> None:
+    def unfence(self, group: int) -> None:
         """Clear the fenced state and the error count of a replica that was reset, repaired or removed."""
         self.local.pop(group, None)
         self._faults.pop(group, None)

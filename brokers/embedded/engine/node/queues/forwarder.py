@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.node.queues.targets import Gather
+from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 
 Receipt = TypeVar("Receipt")
 
@@ -35,7 +35,7 @@ class Forwarder(Generic[Receipt]):
         self._on_confirmed = on_confirmed
         self._on_rejected = on_rejected
         self._frees_space = frees_space
-        self._gather = Gather(self)
+        self._aggregator = ConfirmAggregator(self)
         self._tag = 0
 
     def forward(
@@ -47,10 +47,10 @@ class Forwarder(Generic[Receipt]):
             return
         tag = self._tag = self._tag + 1
         self.in_flight[tag] = receipt
-        self._gather.expect(tag, len(links))
+        self._aggregator.expect(tag, len(links))
         for link in links:
             link.publishes.has_internal_messages |= self._frees_space
-            link.publishes.add(self._gather, tag, route, header, body)
+            link.publishes.add(self._aggregator, tag, route, header, body)
 
     def on_acked(self, first: int, last: int) -> None:
         self._on_confirmed([self.in_flight.pop(tag) for tag in range(first, last + 1)])

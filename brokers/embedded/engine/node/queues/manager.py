@@ -36,7 +36,7 @@ from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
 from brokers.embedded.engine.core.session.recorder import encode_consumer_identity
 from brokers.embedded.engine.node.cluster.peers import DELIVERY, SESSION
-from brokers.embedded.engine.node.queues.fences import Fences, Guard, contain
+from brokers.embedded.engine.node.queues.fences import Fences, QueueFaultGuard, report_queue_fault
 from brokers.embedded.engine.node.queues.record import PolicyNames, QueueRecord
 from brokers.embedded.engine.node.queues.replicas import (
     ENTRY_POOL_BYTES,
@@ -99,7 +99,7 @@ class Queues:
         self.clock = self._clock.now
         self.memory = memory
         self.entry_pool = memory.add_pool(ENTRY_POOL_BYTES)
-        self.load = PublishBacklog()
+        self.publish_backlog = PublishBacklog()
         self.fences = Fences(self._local.me.id, self._on_fault)
         self.replicas: dict[int, QueueReplica] = {}
         self.exchange_taps = ExchangeTaps()
@@ -128,7 +128,7 @@ class Queues:
         self._timers: list[tuple[int, int]] = []
         """A heap of (due time in ``clock`` milliseconds, group)."""
         self._suspicion_count = 0
-        """The value of ``Multi.suspicion_count`` in this event loop iteration."""
+        """The value of ``MultiRaft.suspicion_count`` in this event loop iteration."""
         self._slice_deadline = 0.0
         """The end of the time slice of the leader that is running (``monotonic``)."""
         self._inbox: deque[tuple[int, m.Message]] = deque()
@@ -138,7 +138,7 @@ class Queues:
         # The rest are work lists, so that no turn or tick has to scan all queues.
         self._dirty_links: deque[QueueLink] = deque()
         self._links_with_delayed_acks: list[QueueLink] = []
-        self._holding_links: deque[QueueLink] = deque()
+        self._links_with_held_deliveries: deque[QueueLink] = deque()
         self._dirty_replicas: deque[QueueReplica] = deque()
         self._deferred_hellos: set[int] = set()
         """New exclusive queues on this node that have not been announced to the peers yet."""
@@ -158,7 +158,7 @@ class Queues:
             self.send_deferred_hellos,
             self.resume_suspended,
             self.resume_throttled,
-            self.give_up_on_silent_nodes,
+            self.stop_awaiting_unreachable_nodes,
             self.release_acks,
             self.fire_timers,
             self.resume_deliveries,
@@ -188,7 +188,7 @@ class Queues:
                 info.group,
                 info.name,
                 self._local.boot,
-                self.load,
+                self.publish_backlog,
                 send=self.send,
                 mark=self.schedule_flush,
                 congested=self._is_congested,
@@ -213,11 +213,11 @@ class Queues:
 
         Called on every tick.
         """
-        for link in _take_for_slice(self._holding_links):
-            with Guard(link.group, self._on_link_fault):
+        for link in _take_for_slice(self._links_with_held_deliveries):
+            with QueueFaultGuard(link.group, self._on_link_fault):
                 link.resume_deliveries()
             if link.held_messages:
-                self._holding_links.append(link)
+                self._links_with_held_deliveries.append(link)
 
     def release_acks(self) -> None:
         """Send the acks that the links have delayed. Called on every tick."""
@@ -271,8 +271,8 @@ class Queues:
                 try:
                     leader.receive(node, message)
                 except Exception as error:
-                    contain(group, error, self._on_fault)
-                is_plain_publish = isinstance(message, m.Publish) and leader.limits.admits_everything
+                    report_queue_fault(group, error, self._on_fault)
+                is_plain_publish = isinstance(message, m.Publish) and leader.limits.accepts_all_publishes
                 self.schedule_leader(replica, needs_pump=not is_plain_publish)
             return
         if isinstance(message, m.Hello):
@@ -298,9 +298,9 @@ class Queues:
             try:
                 link.receive(node, message)
             except Exception as error:
-                contain(group, error, self._on_link_fault)
+                report_queue_fault(group, error, self._on_link_fault)
             if link.held_messages and not was_holding:
-                self._holding_links.append(link)
+                self._links_with_held_deliveries.append(link)
         elif isinstance(message, m.Hello):
             self.send(node, m.Resuming(group, message.number))
             self.send(node, m.Resumed(group, message.term))
@@ -413,7 +413,7 @@ class Queues:
     def drop_replica(self, group: int) -> None:
         """Remove this node's replica of a queue. Local clients continue to use the other replicas."""
         self._mark_changed(group)
-        self.fences.lift(group)
+        self.fences.unfence(group)
         if (record := self._records.get(group)) is not None:
             record.is_awaiting_start = False
         replica = self.replicas.pop(group, None)
@@ -465,10 +465,10 @@ class Queues:
             self._awaiting_metadata.add(replica.group)
             return
         peers = () if replica.group in self._deferred_hellos else self._peers.links
-        leader = replica.lead(term, [self._me, *peers], settings)
+        leader = replica.become_leader(term, [self._me, *peers], settings)
         leader.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.unreported_nodes = self._unreachable_nodes()
-        leader.compactor.try_reserve = self.load.try_reserve
+        leader.compactor.try_reserve = self.publish_backlog.try_reserve
         leader.dispatcher.consumers.can_send_to = partial(self._can_deliver_to, replica.group)
         leader.dispatcher.is_out_of_time = self._is_slice_over
         self._awaiting_resume.add(replica.group)
@@ -546,14 +546,14 @@ class Queues:
                     self._record_failover(replica, now, last_contact)
                     self._start_leader(replica, entry.term)
             except Exception as error:
-                contain(group, error, self._on_fault)
+                report_queue_fault(group, error, self._on_fault)
         if replica.leader is not None:
             try:
                 replica.leader.send_confirms()
                 for node, message in replica.leader.take_messages():
                     self.send(node, message)
             except Exception as error:
-                contain(group, error, self._on_fault)
+                report_queue_fault(group, error, self._on_fault)
             self.schedule_leader(replica)
 
     def _record_failover(
@@ -579,7 +579,7 @@ class Queues:
         """Replace a replica's state with a snapshot."""
         replica = self.replicas.get(snapshot.group)
         if isinstance(replica, DurableReplica):
-            self.fences.lift(snapshot.group)
+            self.fences.unfence(snapshot.group)
             with self.fences.guard(snapshot.group):
                 replica.restore(snapshot)
                 self._track_message_groups(replica)
@@ -629,7 +629,7 @@ class Queues:
             try:
                 link.flush()
             except Exception as error:
-                contain(link.group, error, self._on_link_fault)
+                report_queue_fault(link.group, error, self._on_link_fault)
             if link.leader is None and link.in_use:
                 self._replication.multi.prioritize(link.group)
 
@@ -638,7 +638,7 @@ class Queues:
 
         See ``PublishBacklog.allow``.
         """
-        self.load.allow(allowance, max_allowance)
+        self.publish_backlog.allow(allowance, max_allowance)
         for link in self.links.values():
             if link.publishes.has_unsent_batches:
                 self.schedule_flush(link)
@@ -686,7 +686,7 @@ class Queues:
                 ):
                     self.schedule_leader(replica)
             except Exception as error:
-                contain(replica.group, error, self._on_fault)
+                report_queue_fault(replica.group, error, self._on_fault)
 
     def _pump(self, replica: QueueReplica, leader: QueueLeader, now: int) -> bool:
         """Let a leader deliver messages and publish dead letters. Return whether work remains."""
@@ -786,7 +786,7 @@ class Queues:
 
     def lift_damage_fence(self, group: int) -> None:
         if group in self.fences.damaged:
-            self.fences.lift(group)
+            self.fences.unfence(group)
             self._suspend(self.replicas[group])  # The leader starts again if this node leads the group.
 
     def resume_after_repair(self, group: int) -> None:
@@ -856,7 +856,7 @@ class Queues:
         status = multi.status(replica.group)
         return not status.transferring and replica.state.applied >= status.last
 
-    def give_up_on_silent_nodes(self) -> None:
+    def stop_awaiting_unreachable_nodes(self) -> None:
         """Stop leaders from waiting for the consumer state of nodes that have gone silent."""
         for group in list(self._awaiting_resume):
             replica = self.replicas.get(group)

@@ -28,7 +28,7 @@ from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.entries import Run
 from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.embedded.engine.core.queue.salvage import (
-    build_stand_in,
+    build_placeholder,
     build_tombstone,
     is_tombstone,
     unsettled_in_entry,
@@ -63,7 +63,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Answers:
+class _ReplicaResponses:
     """The answers of a group's other replicas about the records that they could not supply."""
 
     unreachable: set[int] = field(default_factory=set)
@@ -113,7 +113,7 @@ class Repairs(Api):
         self._round_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._next_round_at = 0.0
-        self._found_count = 0
+        self._known_damage_count = 0
         self._losses: dict[int, _Loss] = {}
         self._abstaining: set[int] = set()
         self._leaderless: set[int] = set()
@@ -137,12 +137,12 @@ class Repairs(Api):
     def tick(self) -> None:
         """Start a round at once if a read has found new damage, and otherwise periodically."""
         is_due = (
-            self._log.damage_totals["found"] != self._found_count
+            self._log.damage_totals["found"] != self._known_damage_count
             or self._scheduler.now() >= self._next_round_at
         )
         if not is_due or (self._task is not None and not self._task.done()):
             return
-        self._found_count = self._log.damage_totals["found"]
+        self._known_damage_count = self._log.damage_totals["found"]
         self._next_round_at = self._scheduler.now() + RETRY_INTERVAL_S
         has_damage = self._log.fault_count or self.heads or self._replication.multi.damaged_count
         if has_damage or self._losses or self._requested:
@@ -190,7 +190,7 @@ class Repairs(Api):
             self._scheduler.wake()
 
     async def _repair_group(self, group: int, faults: list[Fault]) -> None:
-        multi, answers = self._replication.multi, _Answers()
+        multi, answers = self._replication.multi, _ReplicaResponses()
         lost = [fault for fault in faults if not fault.is_snapshot]
         for node in self._members(group) - {self._local.me.id}:
             try:
@@ -249,7 +249,9 @@ class Repairs(Api):
 
     # -- copies ---------------------------------------------------------------------------------------
 
-    async def _copy_from(self, node: int, group: int, faults: list[Fault], answers: _Answers) -> list[Fault]:
+    async def _copy_from(
+        self, node: int, group: int, faults: list[Fault], answers: _ReplicaResponses
+    ) -> list[Fault]:
         """Repair entries from the replica on ``node``, and return the others. Raise ControlError if it fails."""
         remaining: list[Fault] = []
         start = 0
@@ -328,7 +330,7 @@ class Repairs(Api):
     async def _handle_lost(self, group: int, faults: list[Fault], *, is_final: bool) -> list[LostRecord]:
         """Handle the entries without an intact copy, and return those that the replica still needs.
 
-        With ``is_final``, the other entries are replaced by stand-ins or tombstones where possible.
+        With ``is_final``, the other entries are replaced by placeholders or tombstones where possible.
         """
         multi, needed, history = self._replication.multi, [], []
         for count, fault in enumerate(faults, 1):
@@ -342,9 +344,11 @@ class Repairs(Api):
                 replica.state.applied if replica else status.applied if stalled_at is None else stalled_at - 1
             )
             if fault.index > applied:
-                if is_final and replica is not None and (payload := build_stand_in(head)) is not None:
-                    self._replication.add_stand_in(Entry(group, fault.index, fault.term, KIND_DATA, payload))
-                    self._found_count = -1  # Examine the entry again as soon as it is applied.
+                if is_final and replica is not None and (payload := build_placeholder(head)) is not None:
+                    self._replication.add_placeholder(
+                        Entry(group, fault.index, fault.term, KIND_DATA, payload)
+                    )
+                    self._known_damage_count = -1  # Examine the entry again as soon as it is applied.
                 elif fault.index == stalled_at or (multi.is_leader(group) and fault.index > status.commit):
                     needed.append(describe_lost_record(fault.index, None, head))
             elif replica is not None and (runs := unsettled_in_entry(replica.state, fault.index)):
@@ -368,7 +372,9 @@ class Repairs(Api):
         faults = [fault for fault, settled_at in history if settled_at <= snapshot_index]
         return self._log.repairer.discard(faults, build_tombstone)
 
-    def _describe_loss(self, group: int, records: list[LostRecord], answers: _Answers) -> _Loss | None:
+    def _describe_loss(
+        self, group: int, records: list[LostRecord], answers: _ReplicaResponses
+    ) -> _Loss | None:
         multi, is_metadata = self._replication.multi, group == METADATA_GROUP
         if records:
             text = f"disk damage has destroyed {_describe_messages(records)}"

@@ -87,7 +87,7 @@ class QueueReplica:
         self.leader: QueueLeader | None = None
         self.term = 0
         self.suspicion_count = 0
-        """The value of ``Multi.suspicion_count`` when this node's term as leader began."""
+        """The value of ``MultiRaft.suspicion_count`` when this node's term as leader began."""
         self.dirty = False
         self.needs_pump = False
         """False if only publishes have arrived since the leader last ran, so that it has nothing new to deliver."""
@@ -95,7 +95,7 @@ class QueueReplica:
         """True while an entry is being applied, when a fault would leave the state half changed."""
         self.failover: LeaderChange | None = None
         self.message_counts = MessageCounts()
-        self._last_led = (0, 0)
+        self._last_leadership = (0, 0)
         """The last term in which this node led, and the number of leader restarts in that term."""
         self.holds: dict[str, tuple[int, float]] = {}
         """The first position that each reader needs, and the loop time at which that hold expires."""
@@ -139,10 +139,10 @@ class QueueReplica:
         self.holds[owner] = position, until
         state = self.state
         state.retain_from = position if state.retain_from is None else min(state.retain_from, position)
-        if position < state.kept and state.pinned_moved is None:
-            state.pinned_moved = state.moved.copy()
+        if position < state.kept and state.pinned_relocations is None:
+            state.pinned_relocations = state.moved.copy()
 
-    def held_from(self, now: float) -> int | None:
+    def first_held_position(self, now: float) -> int | None:
         """Return the position of the first message that a backup or replay still needs, or None.
 
         Drop expired holds.
@@ -150,7 +150,7 @@ class QueueReplica:
         self.holds = {owner: hold for owner, hold in self.holds.items() if hold[1] > now}
         first = min((position for position, _ in self.holds.values()), default=None)
         if first is None or first >= self.state.kept:
-            self.state.pinned_moved = None
+            self.state.pinned_relocations = None
         return first
 
     def has_only_expired_holds(self, now: float) -> bool:
@@ -194,15 +194,15 @@ class QueueReplica:
         end = min(high, low + SEARCH_BATCH_ENTRIES) + 1
         return range(low, end), end
 
-    def lead(self, term: int, nodes: Iterable[int], settings: QueueSettings) -> QueueLeader:
+    def become_leader(self, term: int, nodes: Iterable[int], settings: QueueSettings) -> QueueLeader:
         """Create and return the queue's leader for ``term``."""
-        last_term, restarts = self._last_led
-        self._last_led = (term, restarts + 1 if last_term == term else 0)
+        last_term, restarts = self._last_leadership
+        self._last_leadership = (term, restarts + 1 if last_term == term else 0)
         self.term = term
         self.message_counts = MessageCounts()
         self.leader = QueueLeader(
             *(self.group, term, self.state, nodes, self.read, settings, self.clock()),
-            restart_count=self._last_led[1],
+            restart_count=self._last_leadership[1],
             unjournaled=self.unjournaled,
         )
         self.leader.leadership.begin(self.suspicion_count)
@@ -271,7 +271,7 @@ class DurableReplica(QueueReplica):
         if entry.kind == KIND_DATA:
             self.apply(entry.index, entry.payload)
         elif entry.kind == KIND_NOOP:
-            self.state.open_term(entry.index)
+            self.state.apply_term_start(entry.index)
         else:
             self.state.applied = entry.index
         if self._waiters:
@@ -324,7 +324,7 @@ class TransientLog:
     """
 
     def __init__(self) -> None:
-        self._large: OrderedDict[int, bytes] = OrderedDict()
+        self._large_payloads: OrderedDict[int, bytes] = OrderedDict()
         self._indexes = array("q")
         self._offsets = array("q", [0])
         """The start of each small payload, and the end of the last, counted from the first one ever added."""
@@ -332,7 +332,7 @@ class TransientLog:
 
     def append(self, index: int, payload: bytes) -> None:
         if len(payload) > MAX_PACKED_BYTES:
-            self._large[index] = payload
+            self._large_payloads[index] = payload
         else:
             self._indexes.append(index)
             self._offsets.append(self._offsets[-1] + len(payload))
@@ -342,12 +342,12 @@ class TransientLog:
         """Return a payload. Raise ``KeyError`` if there is none at ``index``."""
         slot, offsets = bisect_left(self._indexes, index), self._offsets
         if slot == len(self._indexes) or self._indexes[slot] != index:
-            return self._large[index]
+            return self._large_payloads[index]
         return bytes(self._data[offsets[slot] - offsets[0] : offsets[slot + 1] - offsets[0]])
 
     def release(self, keep_from: int) -> None:
         """Drop the payloads below ``keep_from``. Small ones go in bulk, to amortize the copy."""
-        large = self._large
+        large = self._large_payloads
         while large and next(iter(large)) < keep_from:
             large.popitem(last=False)
         if not large:
@@ -375,7 +375,7 @@ class TransientReplica(QueueReplica):
         self._last_index = 0
         self._relocate_above_bytes = self._next_relocation_at = relocate_above_bytes
         """The number of published bytes between two checks for old messages to relocate."""
-        self.state.open_term(0)
+        self.state.apply_term_start(0)
 
     def propose(self, payload: bytes) -> int | None:
         self._last_index += 1
@@ -395,7 +395,7 @@ class TransientReplica(QueueReplica):
                 self._payloads.append(index, payload)
             self.apply(index, payload)
         if self.holds:
-            self.state.retain_from = self.held_from(time.monotonic())
+            self.state.retain_from = self.first_held_position(time.monotonic())
         self._payloads.release(self.state.keep_from())
         total = self.state.marks.total
         if total >= self._next_relocation_at and self.leader is not None:

@@ -66,7 +66,7 @@ def hash_state(parts: dict[str, Any]) -> str:
 
 def replicated_state(state: QueueState) -> dict[str, Any]:
     """Return the part of the state that the log alone determines. Retention differs between replicas."""
-    unmoved = state.first_unmoved()
+    unmoved = state.first_uncompacted()
     return {
         "next_position": state.next_position,
         "messages": state.messages,
@@ -99,7 +99,7 @@ MAX_CANDIDATES_PER_CHECK = 200
 STEP_TIMEOUT_S = 60.0
 """Time for a group to remove a replica, and for a replica to apply a given entry."""
 DIVERGED_FAULT = "its state diverged from the other replicas; it is being replaced"
-_REPLACE_ME = ""
+_NEEDS_REPLACEMENT = ""
 """The value that a fenced replica reports instead of a hash if it cannot recover from its own log."""
 
 _log = logging.getLogger(__name__)
@@ -187,7 +187,7 @@ class Scrub(Api):
         if info is None or not self._replication.multi.has(group):
             return  # The queue was deleted or moved in the meantime.
         # A fenced replica has no hash, so it must not count toward a majority against this one.
-        if fenced := [node for node, state_hash in hashes.items() if state_hash == _REPLACE_ME]:
+        if fenced := [node for node, state_hash in hashes.items() if state_hash == _NEEDS_REPLACEMENT]:
             for node in () if self._local.me.id in fenced else fenced:
                 await self._replace(info, node)
             return
@@ -250,7 +250,7 @@ class Scrub(Api):
         fault = self._queues.fences.local.get(replica.group)
         if fault is not None:  # A fenced replica applies no entries.
             if replica.group in self._queues.fences.replaceable:
-                return _REPLACE_ME
+                return _NEEDS_REPLACEMENT
             raise conflict(fault)
         future: asyncio.Future[dict[str, Any] | None] = asyncio.get_running_loop().create_future()
 

@@ -8,13 +8,13 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.client import ClientChannel, Publisher, Target
 from brokers.embedded.engine.core.messages.sampling import Sampler
-from brokers.embedded.engine.core.routing.traffic import Flow
+from brokers.embedded.engine.core.routing.traffic import PublishFlow
 from brokers.embedded.engine.core.session.link import QueueLink
 
 REFERENCE_BYTES = 8
 """The memory that a target needs for each of its queues."""
 
-Admit = Callable[[ClientChannel, QueueLink], bool]
+BackpressureCheck = Callable[[ClientChannel, QueueLink], bool]
 """Applies back-pressure for a congested link. Returns False if it has closed the connection instead."""
 
 
@@ -23,7 +23,7 @@ class QueueTarget:
 
     __slots__ = ("_admit", "_exchange", "_flow", "_link")
 
-    def __init__(self, link: QueueLink, admit: Admit, flow: Flow) -> None:
+    def __init__(self, link: QueueLink, admit: BackpressureCheck, flow: PublishFlow) -> None:
         self._flow = flow
         self._exchange = flow.exchange
         self._link = link
@@ -39,12 +39,12 @@ class QueueTarget:
             link.publishes.add(channel if tag else None, tag, route, header, body)
 
 
-class NoTarget:
+class UnroutableTarget:
     """The target of unroutable messages. Mandatory ones are returned, and all are confirmed."""
 
     __slots__ = ("_flow",)
 
-    def __init__(self, flow: Flow) -> None:
+    def __init__(self, flow: PublishFlow) -> None:
         self._flow = flow
 
     def publish(
@@ -63,7 +63,7 @@ class NoTarget:
             channel.on_acked(tag, tag)
 
 
-class Gather:
+class ConfirmAggregator:
     """Combines the confirms of several queues for one publisher.
 
     A message is confirmed when all queues have committed it, and rejected when all have answered and at least
@@ -71,7 +71,7 @@ class Gather:
     publisher should not resend to all other queues because one subscriber left.
     """
 
-    __slots__ = ("_outstanding", "_refused", "publisher")
+    __slots__ = ("_nacked_tags", "_outstanding", "publisher")
 
     def __init__(self, sink: Publisher) -> None:
         self.publisher = sink
@@ -80,7 +80,7 @@ class Gather:
 
         It is negative while no queue has the message.
         """
-        self._refused: set[int] = set()
+        self._nacked_tags: set[int] = set()
 
     def expect(self, tag: int, queues: int) -> None:
         """Expect an ack or nack for the publish ``tag`` from this many ``queues``."""
@@ -92,7 +92,7 @@ class Gather:
         run_start = first
         for tag in range(first, last + 1):
             remaining = abs(outstanding[tag]) - 1
-            if not remaining and tag not in self._refused:
+            if not remaining and tag not in self._nacked_tags:
                 del outstanding[tag]
                 continue
             if run_start < tag:
@@ -107,7 +107,7 @@ class Gather:
 
     def on_nacked(self, first: int, last: int) -> None:
         """Record that one queue has rejected the tags ``first`` to ``last``."""
-        self._refused.update(range(first, last + 1))
+        self._nacked_tags.update(range(first, last + 1))
         self.missed(first, last)
 
     def missed(self, first: int, last: int) -> None:
@@ -116,7 +116,7 @@ class Gather:
             remaining = self._outstanding[tag]
             if abs(remaining) > 1:
                 self._outstanding[tag] = remaining - 1 if remaining > 0 else remaining + 1
-            elif remaining < 0 or tag in self._refused:
+            elif remaining < 0 or tag in self._nacked_tags:
                 self._reject(tag)
             else:
                 del self._outstanding[tag]
@@ -124,26 +124,26 @@ class Gather:
 
     def _reject(self, tag: int) -> None:
         del self._outstanding[tag]
-        self._refused.discard(tag)
+        self._nacked_tags.discard(tag)
         self.publisher.on_nacked(tag, tag)
 
 
 class FanoutTarget:
     """Publishes to several queues."""
 
-    __slots__ = ("_admit", "_flow", "_gather", "_links")
+    __slots__ = ("_admit", "_aggregator_for", "_flow", "_links")
 
     def __init__(
         self,
         links: tuple[QueueLink, ...],
-        gather: Callable[[ClientChannel], Gather],
-        admit: Admit,
-        flow: Flow,
+        aggregator_for: Callable[[ClientChannel], ConfirmAggregator],
+        admit: BackpressureCheck,
+        flow: PublishFlow,
     ) -> None:
         self._flow = flow
         self._admit = admit
         self._links = links
-        self._gather = gather
+        self._aggregator_for = aggregator_for
 
     @property
     def queue_count(self) -> int:
@@ -158,7 +158,7 @@ class FanoutTarget:
         flow.exchange.extra_copies += len(self._links) - 1
         sink = None
         if tag:
-            sink = self._gather(channel)
+            sink = self._aggregator_for(channel)
             sink.expect(tag, len(self._links))
         for link in self._links:
             if link.is_congested and not self._admit(channel, link):

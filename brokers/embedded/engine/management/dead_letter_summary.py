@@ -24,9 +24,9 @@ from brokers.embedded.engine.node.pacing import Pacer
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
-MAX_SURVEYED_MESSAGES = 50_000
+MAX_COUNTED_MESSAGES = 50_000
 """Only this many of the oldest messages in a queue are counted by cause."""
-MAX_CACHED_SURVEYS = 4
+MAX_CACHED_COUNTERS = 4
 MAX_HEAD_READS = 500
 """Maximum number of queues whose oldest message is read per call. The others use cached results."""
 MAX_LISTED_SOURCES = 20
@@ -34,7 +34,7 @@ MAX_LISTED_SOURCES = 20
 _DEATH_MARKERS = (b"\x07x-deathA", *ENCODED_MARKERS)
 
 
-class SurveyApi(ManagementApi):
+class DeadLetterSummaryApi(ManagementApi):
     """Control API methods that find dead-letter queues and count their messages by cause.
 
     Results are cached, because an open console page requests them repeatedly.
@@ -42,7 +42,7 @@ class SurveyApi(ManagementApi):
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         super().__init__(cluster, messaging)
-        self._surveys: OrderedDict[int, Survey] = OrderedDict()
+        self._cause_counters: OrderedDict[int, CauseCounter] = OrderedDict()
         self._heads: dict[int, tuple[int, bool]] = {}
 
     async def do_dead_letter_queues(self, command: api.ListDeadLetterQueues) -> api.DeadLetterQueues:
@@ -91,17 +91,17 @@ class SurveyApi(ManagementApi):
         self, command: api.GroupDeadLetters, queue: LeaderQueue
     ) -> DeadLetterSummary:
         group = queue.info.group
-        survey = self._surveys.get(group)
-        if survey is None or survey.leader is not queue.leader:
-            survey = self._surveys[group] = Survey(queue.replica, queue.leader)
-        self._surveys.move_to_end(group)
-        while len(self._surveys) > MAX_CACHED_SURVEYS:
-            self._surveys.popitem(last=False)
-        await survey.refresh()
-        return survey.result()
+        counter = self._cause_counters.get(group)
+        if counter is None or counter.leader is not queue.leader:
+            counter = self._cause_counters[group] = CauseCounter(queue.replica, queue.leader)
+        self._cause_counters.move_to_end(group)
+        while len(self._cause_counters) > MAX_CACHED_COUNTERS:
+            self._cause_counters.popitem(last=False)
+        await counter.refresh()
+        return counter.result()
 
 
-class Survey:
+class CauseCounter:
     """Counts the messages of one dead-letter queue by cause. A refresh reads only the newly added messages."""
 
     def __init__(self, replica: QueueReplica, leader: QueueLeader) -> None:
@@ -121,11 +121,11 @@ class Survey:
             if self._settled_total != state.settled_total:
                 self._settled_total = state.settled_total
                 await self._drop_settled()
-            if len(self._labels) >= MAX_SURVEYED_MESSAGES:
+            if len(self._labels) >= MAX_COUNTED_MESSAGES:
                 return
             async for message in scan(self._replica, BrowseSelection(self._next_position)):
                 self._label(message)
-                if len(self._labels) >= MAX_SURVEYED_MESSAGES:
+                if len(self._labels) >= MAX_COUNTED_MESSAGES:
                     break
 
     async def _drop_settled(self) -> None:

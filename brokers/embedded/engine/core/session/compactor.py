@@ -94,7 +94,7 @@ class LogCompactor:
     def _oldest_needed_offset(self) -> int:
         """Return the log offset of the oldest entry that holds an unsettled message."""
         state = self._state
-        oldest = self._offset_of(state.first_unmoved())
+        oldest = self._offset_of(state.first_uncompacted())
         moved = state.moved.oldest
         return oldest if moved is None else min(oldest, moved.log_bytes)
 
@@ -111,7 +111,7 @@ class LogCompactor:
     def _is_within_entry_limit(self) -> bool:
         state = self._state
         remaining = MAX_MOVED_ENTRIES - len(state.moved)
-        for first, end in state.settled.gaps(state.first_unmoved(), state.next_position):
+        for first, end in state.settled.gaps(state.first_uncompacted(), state.next_position):
             if self._offset_of(first) >= self._cutoff_offset:
                 break
             remaining -= state.index.count_entries(first, end)
@@ -132,7 +132,7 @@ class LogCompactor:
                 (p.first - p.slot, *gap) for p in locations for gap in state.settled.gaps(p.first, p.end)
             ]
             yield locations[0].entry, (locations[0].first, locations[-1].end), parts
-        position = state.first_unmoved()
+        position = state.first_uncompacted()
         while position < state.next_position:
             entry, base, size = state.index.find(position)
             if state.log.bytes_before(entry) >= self._cutoff_offset:

@@ -13,8 +13,8 @@ from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.queue import entries, retention
 from brokers.embedded.engine.core.queue.entries import EntryLost, SettleOutcome, split_messages
 from brokers.embedded.engine.core.queue.state import QueueState, Rewritten
-from brokers.embedded.engine.core.session import mover
-from brokers.embedded.engine.core.session.mover import MAX_ENTRIES_PER_ITERATION, LogCompactor
+from brokers.embedded.engine.core.session import compactor
+from brokers.embedded.engine.core.session.compactor import MAX_ENTRIES_PER_ITERATION, LogCompactor
 from brokers.embedded.engine.management.history import HistoryScan, _buckets
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.node.queues.scrub import replicated_state
@@ -52,7 +52,7 @@ class Replica(QueueReplica):
         """Take a snapshot and discard the entries that are no longer needed."""
         state = self.state
         state.retain_from = max(0, state.next_position - self._retained) if self._retained else None
-        held = self.held_from(self.time)
+        held = self.first_held_position(self.time)
         if held is not None:
             state.retain_from = held
         first = state.keep_from()
@@ -76,10 +76,10 @@ class Queue:
         self.bodies: dict[int, bytes] = {}
         """Bodies of all unsettled messages, by position."""
         self.published = self.written = 0
-        """Total bytes published, and total bytes rewritten by the mover."""
+        """Total bytes published, and total bytes rewritten by the compactor."""
         self._index = self._serial = 0
         leader = self.replicas[0]
-        self.mover = LogCompactor(leader.state, leader.read)
+        self.compactor = LogCompactor(leader.state, leader.read)
 
     def propose(self, payload: bytes) -> object:
         self._index += 1
@@ -106,7 +106,7 @@ class Queue:
 
     def propose_moves(self) -> list[bytes]:
         """Return the move entries that the leader proposes."""
-        payloads = list(self.mover.take_entries())
+        payloads = list(self.compactor.take_entries())
         self.written += sum(map(len, payloads))
         return payloads
 
@@ -115,7 +115,7 @@ class Queue:
             result = self.propose(payload)
             assert isinstance(result, Rewritten)
             assert result.is_accepted
-            self.mover.applied(result)
+            self.compactor.applied(result)
 
     def snapshot(self) -> None:
         for replica in self.replicas:
@@ -149,8 +149,8 @@ def test_no_unsettled_message_is_lost(seed: int) -> None:
             queue.commit_moves(in_flight)
             in_flight = []
         if rng.random() < 0.3:
-            queue.mover.maybe_start(20 * BODY_BYTES)
-        if not in_flight and queue.mover.is_active:
+            queue.compactor.maybe_start(20 * BODY_BYTES)
+        if not in_flight and queue.compactor.is_active:
             in_flight = queue.propose_moves()
         if rng.random() < 0.2:
             queue.snapshot()
@@ -167,8 +167,8 @@ def run_traffic(queue: Queue, turns: int, room: int = 100 * BODY_BYTES, count: i
         queue.publish(count)
         queue.settle([position for position in queue.bodies if position not in old_positions])
         queue.snapshot()
-        queue.mover.maybe_start(room)
-        if queue.mover.is_active:
+        queue.compactor.maybe_start(room)
+        if queue.compactor.is_active:
             queue.commit_moves(queue.propose_moves())
 
 
@@ -191,11 +191,11 @@ def test_a_few_old_messages_do_not_pin_the_log() -> None:
 
 def test_nothing_is_rewritten_without_disk_space() -> None:
     queue = Queue()
-    queue.mover.try_reserve = lambda size: False
+    queue.compactor.try_reserve = lambda size: False
     queue.publish(10)
     run_traffic(queue, 200)
     assert not queue.written
-    queue.mover.try_reserve = lambda size: True
+    queue.compactor.try_reserve = lambda size: True
     run_traffic(queue, 1)
     assert queue.written
     queue.check()
@@ -223,7 +223,7 @@ def test_large_old_messages_are_not_rewritten_repeatedly() -> None:
 
 
 def test_old_messages_spread_over_too_many_entries_are_not_moved(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mover, "MAX_MOVED_ENTRIES", 50)
+    monkeypatch.setattr(compactor, "MAX_MOVED_ENTRIES", 50)
     queue = Queue()
     for _ in range(51):
         queue.publish(2, 1)
@@ -242,8 +242,8 @@ def test_endlessly_requeued_messages_do_not_pin_the_log() -> None:
         queue.propose(entries.encode_return([(turn % 50, turn % 50 + 1)]))
         if not turn % 100:
             queue.snapshot()
-            queue.mover.maybe_start(100 * BODY_BYTES)
-            if queue.mover.is_active:
+            queue.compactor.maybe_start(100 * BODY_BYTES)
+            if queue.compactor.is_active:
                 queue.commit_moves(queue.propose_moves())
     queue.check()
     assert max(len(replica.log) for replica in queue.replicas[::2]) < 2000
@@ -311,7 +311,7 @@ def test_retention_can_be_re_enabled_after_all_messages_were_released() -> None:
     queue.settle(list(range(10)))
     queue.snapshot()
     queue.replicas[0].state.retain_from = 0
-    assert not queue.mover.maybe_start(BODY_BYTES)
+    assert not queue.compactor.maybe_start(BODY_BYTES)
 
 
 def test_backlog_is_not_moved() -> None:
@@ -319,7 +319,7 @@ def test_backlog_is_not_moved() -> None:
     for _ in range(100):
         queue.publish(20)
         queue.settle([position for position in queue.bodies if position % 3 == 0])
-    assert not queue.mover.maybe_start(BODY_BYTES)
+    assert not queue.compactor.maybe_start(BODY_BYTES)
 
 
 def test_move_that_omits_an_unsettled_message_is_rejected() -> None:
