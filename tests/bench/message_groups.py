@@ -111,10 +111,10 @@ class Core:
                     self.log[index] = entries.EntryMessages(payload)
                 self.leader.proposed(index, replies)
                 self.leader.applied(index, self.state.apply(index, payload))
-            for _, message in self.leader.out:
+            for _, message in self.leader.outbox.messages:
                 if isinstance(message, m.Deliver):
                     self.delivered += [(first, first + len(ends)) for first, _, ends, _ in message.pieces]
-            self.leader.out = []
+            self.leader.outbox.messages = []
             self.longest_iteration_s = max(self.longest_iteration_s, time.process_time() - started_at)
 
 
@@ -141,9 +141,8 @@ def report_core() -> None:
             core.run_until_idle()
             while core.delivered:
                 core.leader.receive(1, m.Settle(1, 1, 1, ACK, [core.delivered.popleft()]))
-        print(
-            f"{name:32}{(time.process_time() - started_at) / core.leader.delivered * 1e6:8.2f} µs per message"
-        )
+        cpu_us = (time.process_time() - started_at) / core.leader.deliveries.delivered * 1e6
+        print(f"{name:32}{cpu_us:8.2f} µs per message")
     for name, blocked in (("1 blocked group", range(1)), ("100 interleaved blocked groups", range(100))):
         core = Core("key")
         for batch in (*_batches(blocked, BACKLOG), next(_batches(["other"], WINDOW))[:1]):

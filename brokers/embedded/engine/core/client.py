@@ -10,7 +10,7 @@ Messages, requests and errors have one representation for all protocols: AMQP's 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Protocol
@@ -91,7 +91,7 @@ class ConfirmSink(Publisher, Protocol):
         """Report that the queue was deleted before these messages were committed."""
 
 
-class ClientConnection(Protocol):
+class ClientConnection(Hashable, Protocol):
     """A client of one virtual host: the unit of logins, permissions, back-pressure and statistics."""
 
     peer: str
@@ -147,7 +147,7 @@ class ClientConnection(Protocol):
         """Close the connection with an error."""
 
 
-class ClientChannel(ConfirmSink, Protocol):
+class ClientChannel(ConfirmSink, Hashable, Protocol):
     """A sequence of publishes and a set of consumers. A protocol without channels has one per connection."""
 
     number: int

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import to_builtins
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.amqp.connection import ConnectionState
 from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.management.base import ManagementApi
@@ -153,7 +152,7 @@ def _is_open(socket: AmqpSocket) -> bool:
     """Return whether the socket belongs to an application that has opened a virtual host and is being served."""
     connection = socket.connection
     return (
-        connection.state is ConnectionState.RUNNING
+        connection.is_running
         and not connection.is_close_pending
         and connection.vhost not in ("", CONSOLE_VHOST)
     )

@@ -18,7 +18,7 @@ from brokers.embedded.engine.control.protocol import ControlError, not_found, va
 from brokers.embedded.engine.control.rows import Record, Row
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.channel import Channel
-from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
+from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import ClientConnection
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
@@ -295,7 +295,7 @@ def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Con
 
 
 def _state(connection: Connection) -> rows.ConnectionState:
-    if connection.state is not ConnectionState.RUNNING:
+    if not connection.is_running:
         return "closing"
     if connection.alarm:
         return "blocked"

@@ -315,7 +315,7 @@ class QueueRows(Component):
             ready=None if settings.stream else dispatcher.ready,
             unacked=len(dispatcher.held),
             bytes=replica.state.bytes,
-            consumers=leader.consumers,
+            consumers=leader.attachments.consumer_count,
             publish_rate=publish_rate,
             deliver_rate=deliver_rate,
             ack_rate=ack_rate,
@@ -386,9 +386,9 @@ def _counts(replica: QueueReplica, leader: QueueLeader) -> tuple[int, ...]:
     message_counts = replica.message_counts
     return (
         message_counts.published,
-        leader.delivered,
-        leader.acked,
-        leader.redelivered,
+        leader.deliveries.delivered,
+        leader.settlements.acked,
+        leader.deliveries.redelivered,
         message_counts.expired,
         message_counts.dead_lettered,
         message_counts.dropped,
@@ -397,7 +397,7 @@ def _counts(replica: QueueReplica, leader: QueueLeader) -> tuple[int, ...]:
 
 def _utilization(before: float | None, leader: QueueLeader) -> float | None:
     """Return the smoothed fraction of samples in which a consumer could accept a message immediately."""
-    if not leader.consumers:
+    if not leader.attachments.consumer_count:
         return None
     now = 1.0 if leader.dispatcher.has_demand() else 0.0
     if before is None:

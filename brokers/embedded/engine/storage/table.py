@@ -64,7 +64,7 @@ class Index(Protocol):
     def groups(self) -> list[int]:
         """Return the groups with records in the segment, in ascending order."""
 
-    def mentions(self, group: int) -> bool:
+    def contains_group(self, group: int) -> bool:
         """Return whether the segment holds any record of ``group``."""
 
     def summary(self, group: int) -> GroupSummary:
@@ -188,7 +188,7 @@ class SegmentTable:
     def groups(self) -> list[int]:
         return sorted(self.tables)
 
-    def mentions(self, group: int) -> bool:
+    def contains_group(self, group: int) -> bool:
         return group in self.tables
 
     def summary(self, group: int) -> GroupSummary:

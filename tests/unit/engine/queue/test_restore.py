@@ -137,4 +137,6 @@ def test_leader_accepts_each_batch_once_and_in_order() -> None:
     assert next_leader.offer_batch(batches[2])
     commit(next_leader)
     assert (state.messages, state.origins[ORIGIN]) == (3, 3)
-    assert not [message for _, message in next_leader.out if type(message).__name__ == "Published"]
+    assert not [
+        message for _, message in next_leader.outbox.messages if type(message).__name__ == "Published"
+    ]

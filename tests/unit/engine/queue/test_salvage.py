@@ -129,7 +129,7 @@ def test_a_placeholder_keeps_the_deduplication_keys(lost: int) -> None:
 def test_salvaged_messages_are_not_deduplicated_again() -> None:
     state = QueueState.from_arguments(DEDUPLICATED)
     salvage.set_start_position(state, 10)
-    pieces = [salvage.Piece(1, 0, 1), salvage.Piece(2, 0, 1)]
+    pieces = [salvage.EntrySlice(1, 0, 1), salvage.EntrySlice(2, 0, 1)]
     payloads = salvage.republish(pieces, lambda index: EntryMessages(publish_with_key(index, "k")))
     for index, payload in enumerate(payloads, 1):
         state.apply(index, payload)

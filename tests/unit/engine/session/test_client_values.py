@@ -34,7 +34,7 @@ class UnvalidatedQueue(Queue):
 
     def fail_over(self) -> None:
         super().fail_over()
-        self.leader.exchange_deduplication = lambda: self.exchanges
+        self.leader.publishes.exchange_deduplication = lambda: self.exchanges
 
     def republish_dead_letters(self) -> None:
         """Publish all dead letters back into this queue, as a dead-letter cycle does."""

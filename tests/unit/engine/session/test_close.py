@@ -118,7 +118,7 @@ def test_unacked_message_does_not_prevent_a_clients_delete(world: World) -> None
     assert consumer.held == [0]
     answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED)
     world.settle()
-    assert (answers, leader(world).closed) == ([(0, 1)], True)
+    assert (answers, leader(world).commands.closed) == ([(0, 1)], True)
 
 
 def test_requeued_message_prevents_a_clients_delete(world: World) -> None:
@@ -128,18 +128,18 @@ def test_requeued_message_prevents_a_clients_delete(world: World) -> None:
     world.links[3].consumers.release(cast(Consumer, consumer))
     answers = close(world, if_empty=EmptyCheck.EXCEPT_UNACKED, node=3)
     world.settle()
-    assert (answers, leader(world).closed) == ([(1, 0)], False)
+    assert (answers, leader(world).commands.closed) == ([(1, 0)], False)
 
 
 def test_if_unused_delete_is_rejected_while_queue_has_consumers(world: World) -> None:
     consumer, _ = attach(world, 5)
     refused = close(world, if_unused=True)
     world.settle()
-    assert (refused, leader(world).closed) == ([(0, 1)], False)
+    assert (refused, leader(world).commands.closed) == ([(0, 1)], False)
     world.links[3].consumers.release(cast(Consumer, consumer))
     answers = close(world, if_unused=True)
     world.settle()
-    assert (answers, leader(world).closed) == ([(0, 0)], True)
+    assert (answers, leader(world).commands.closed) == ([(0, 0)], True)
 
 
 def test_new_leader_completes_a_pending_delete(world: World) -> None:
@@ -147,7 +147,7 @@ def test_new_leader_completes_a_pending_delete(world: World) -> None:
     world.settle()
     world.state = QueueState.load(world.state.dump())
     world.elect(3)
-    assert (leader(world).closed, leader(world).delete_reason) == (True, Reason.DELETED)
+    assert (leader(world).commands.closed, leader(world).delete_reason) == (True, Reason.DELETED)
 
 
 @given(st.lists(st.sampled_from(["publish", "close", "step", "settle", "take", "elect"]), max_size=40))

@@ -55,12 +55,12 @@ def test_no_request_is_served_before_leadership_is_confirmed(what: str) -> None:
     leader.receive(2, REQUESTS[what])
     for _ in range(3):
         leader.pump(suspicion_count=1)
-        assert not leader.out
+        assert not leader.outbox.messages
     assert commit(world, leader) == 1, "exactly one entry must confirm leadership"
     leader.pump(suspicion_count=1)
     commit(world, leader)
     leader.pump(suspicion_count=1)
-    assert leader.out
+    assert leader.outbox.messages
 
 
 def test_only_one_confirmation_entry_is_proposed() -> None:
@@ -71,7 +71,7 @@ def test_only_one_confirmation_entry_is_proposed() -> None:
     leader.proposed(100, answers)
     for _ in range(3):
         leader.pump(suspicion_count=1)
-        assert not leader.out
+        assert not leader.outbox.messages
         assert not leader.take_proposals(0)
 
 
@@ -86,7 +86,7 @@ def test_any_committed_entry_confirms_leadership() -> None:
     assert commit(world, leader) == 1
     leader.receive(2, REQUESTS["count"])
     leader.pump(suspicion_count=1)
-    assert any(isinstance(message, m.QueryResponse) for _, message in leader.out)
+    assert any(isinstance(message, m.QueryResponse) for _, message in leader.outbox.messages)
 
 
 def test_entry_proposed_before_a_doubt_does_not_confirm_leadership() -> None:
@@ -98,7 +98,7 @@ def test_entry_proposed_before_a_doubt_does_not_confirm_leadership() -> None:
     leader.pump(suspicion_count=2)
     leader.applied(100, 0)
     leader.pump(suspicion_count=2)
-    assert not leader.out
+    assert not leader.outbox.messages
     assert len(leader.take_proposals(0)) == 1
 
 
@@ -116,7 +116,7 @@ def test_deliveries_wait_until_leadership_is_confirmed() -> None:
     assert consumer.held == [0]
     leader.receive(2, m.Credit(GROUP, 1, 1, 0))
     leader.pump(suspicion_count=1)
-    assert not leader.out
+    assert not leader.outbox.messages
     commit(world, leader)
     leader.pump(suspicion_count=1)
-    assert any(isinstance(message, m.Deliver) for _, message in leader.out)
+    assert any(isinstance(message, m.Deliver) for _, message in leader.outbox.messages)

@@ -47,7 +47,7 @@ class KeyedQueue(Queue):
 
     def fail_over(self) -> None:
         super().fail_over()
-        self.leader.exchange_deduplication = lambda: self.exchanges
+        self.leader.publishes.exchange_deduplication = lambda: self.exchanges
 
     def send(self, *keys: object, exchange: str = "", work: bool = True, **headers: object) -> int:
         """Publish one batch and return the resulting message count."""

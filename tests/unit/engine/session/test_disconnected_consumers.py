@@ -76,7 +76,9 @@ def test_earlier_deliveries_are_marked_redelivered_after_an_aborted_transfer() -
     world.abort_transfer()
     assert world.leader is not None
     world.leader.node_down(2)
-    world.leader.out = [(node, message) for node, message in world.leader.out if node != 2]
+    world.leader.outbox.messages = [
+        (node, message) for node, message in world.leader.outbox.messages if node != 2
+    ]
     world.links[3].consumers.attach(cast(Consumer, successor), 2, lambda in_use: None)
     world.settle()
     assert [(p, redelivered) for p, redelivered, *_ in successor.received] == [(0, True)]
@@ -90,11 +92,11 @@ def test_leader_stops_waiting_for_a_node_after_giving_it_up() -> None:
     world.wire = type(world.wire)(w for w in world.wire if w[1] != 2)
     world.links[3].consumers.attach(cast(Consumer, consumer), 1, lambda in_use: None)
     world.links[3].publishes.add(Confirms(), 1, b"\0\1q", b"h", b"body")
-    world.leader.out = [(n, message) for n, message in world.leader.out if n != 2]
+    world.leader.outbox.messages = [(n, message) for n, message in world.leader.outbox.messages if n != 2]
     world.settle()
-    assert world.leader.awaited_nodes == {2}
+    assert world.leader.attachments.awaited_nodes == {2}
     assert consumer.received == []
-    world.leader.stop_waiting_for(2)
+    world.leader.attachments.stop_waiting_for(2)
     world.settle()
     assert len(consumer.received) == 1
 
@@ -107,7 +109,7 @@ def test_requests_sent_before_the_hello_are_ignored() -> None:
     world.leader.start_session(2)
     world.leader.receive(2, m.Query(GROUP, 1, purge=False))
     assert not world.leader.pump()
-    assert [type(message) for _, message in world.leader.out] == [m.Hello]
+    assert [type(message) for _, message in world.leader.outbox.messages] == [m.Hello]
 
 
 def test_a_node_that_wrongly_considers_the_queue_crashed_returns_its_messages() -> None:

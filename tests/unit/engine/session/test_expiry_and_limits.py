@@ -69,8 +69,8 @@ class Queue:
                 self.log[self.index] = payload
                 self.leader.proposed(self.index, answers)
                 self.leader.applied(self.index, self.state.apply(self.index, payload))
-            self.outbox += [message for _, message in self.leader.out]
-            self.leader.out = []
+            self.outbox += [message for _, message in self.leader.outbox.messages]
+            self.leader.outbox.messages = []
             if not has_more and not proposals:
                 return
         raise AssertionError("the queue did not become idle within 100 turns")
@@ -884,7 +884,7 @@ def test_message_waiting_for_a_retry_prevents_deletion(retrying: Queue, check: E
     retrying.settle(REJECT, 0)
     retrying.settle(ACK, 1)
     request_delete(retrying, check)
-    assert (blocking_counts(retrying), retrying.leader.closed) == ([1], False)
+    assert (blocking_counts(retrying), retrying.leader.commands.closed) == ([1], False)
 
 
 def delete_right_after_reject(check: EmptyCheck) -> Queue:
@@ -894,7 +894,7 @@ def delete_right_after_reject(check: EmptyCheck) -> Queue:
     queue.consume()
     queue.leader.receive(NODE, m.Settle(1, 1, 1, REJECT, [(0, 1)]))
     request_delete(queue, check)
-    assert (blocking_counts(queue), queue.leader.closed) == ([], False)
+    assert (blocking_counts(queue), queue.leader.commands.closed) == ([], False)
     return queue
 
 
@@ -902,7 +902,7 @@ def delete_right_after_reject(check: EmptyCheck) -> Queue:
 def test_delete_waits_for_a_pending_dead_letter(check: EmptyCheck) -> None:
     queue = delete_right_after_reject(check)
     queue.confirm_dead_letters(queue.take_dead_letters())
-    assert (blocking_counts(queue), queue.leader.closed) == ([0], True)
+    assert (blocking_counts(queue), queue.leader.commands.closed) == ([0], True)
 
 
 @both_checks
@@ -911,7 +911,7 @@ def test_delete_is_refused_if_a_dead_letter_stays_pending(check: EmptyCheck) -> 
     queue.wait(CLOSE_GRACE_MS)
     assert (blocking_counts(queue), queue.leader.due) == ([1], NEVER)
     queue.confirm_dead_letters(queue.take_dead_letters())
-    assert not queue.leader.closed
+    assert not queue.leader.commands.closed
 
 
 def test_publish_during_the_wait_prevents_deletion() -> None:
@@ -919,7 +919,7 @@ def test_publish_during_the_wait_prevents_deletion() -> None:
     queue.leader.receive(NODE, m.Detach(1, 1, True))
     queue.publish(b"b")
     queue.confirm_dead_letters(queue.take_dead_letters())
-    assert (blocking_counts(queue), queue.leader.closed) == ([1], False)
+    assert (blocking_counts(queue), queue.leader.commands.closed) == ([1], False)
 
 
 def test_delete_waits_until_a_no_ack_delivery_reaches_its_client() -> None:
@@ -930,7 +930,7 @@ def test_delete_waits_until_a_no_ack_delivery_reaches_its_client() -> None:
     request_delete(queue, EmptyCheck.EXCEPT_UNACKED)
     assert (queue.delivered(), blocking_counts(queue)) == ([0], [])
     queue.settle(ACK, 0)
-    assert (blocking_counts(queue), queue.leader.closed) == ([0], True)
+    assert (blocking_counts(queue), queue.leader.commands.closed) == ([0], True)
 
 
 def test_credit_beyond_the_byte_window_does_not_raise_the_max_length() -> None:
@@ -950,6 +950,6 @@ def test_a_restored_expires_policy_starts_a_new_period() -> None:
     queue.leader.limits.configure(queue.settings)
     queue.run_until_idle()
     queue.wait(999)
-    assert not queue.leader.closed
+    assert not queue.leader.commands.closed
     queue.wait(1)
-    assert queue.leader.closed
+    assert queue.leader.commands.closed

@@ -204,7 +204,7 @@ def test_paused_messages_expire_but_a_consumer_keeps_the_queue_alive() -> None:
     queue.consume()
     queue.publish(b"m")
     queue.wait(1000)
-    assert (queue.state.messages, queue.leader.closed) == (0, False)
+    assert (queue.state.messages, queue.leader.commands.closed) == (0, False)
 
 
 @pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])

@@ -74,7 +74,7 @@ def test_a_group_advances_when_its_ack_is_committed() -> None:
     assert queue.delivered() == [0, 2, 3, 4]
     queue.leader.receive(NODE, m.Settle(1, 1, 1, ACK, [(0, 1)]))
     queue.leader.pump(queue.now)
-    assert not [message for _, message in queue.leader.out if isinstance(message, m.Deliver)]
+    assert not [message for _, message in queue.leader.outbox.messages if isinstance(message, m.Deliver)]
     queue.run_until_idle()  # No time passes: an idle consumer does not wait for the ack interval.
     assert queue.delivered() == [1]
 

@@ -124,9 +124,9 @@ def test_a_delayed_delete_takes_effect_only_if_its_client_still_waits(is_withdra
         queue.wire.clear()
     queue.current.receive(2, close)
     queue.current.pump(PREPARE_TTL_MS + 1)
-    assert not queue.current.closed
+    assert not queue.current.commands.closed
     queue.settle()
-    assert queue.current.closed is not is_withdrawn
+    assert queue.current.commands.closed is not is_withdrawn
 
 
 def test_answers_for_a_previous_process_are_not_sent_after_the_hello() -> None:
@@ -188,12 +188,12 @@ def test_an_auto_delete_queue_waits_for_consumers_on_an_unreachable_node(is_lost
     queue = Queue()
     queue.consume(2)
     queue.cut(2)
-    assert not queue.current.last_consumer_left
+    assert not queue.current.attachments.last_consumer_left
     if is_lost:
         queue.current.node_lost(2)
     else:
         queue.heal(2)
-    assert queue.current.last_consumer_left is is_lost
+    assert queue.current.attachments.last_consumer_left is is_lost
 
 
 @pytest.mark.parametrize("has_new_leader", [False, True])
@@ -203,16 +203,16 @@ def test_a_queue_does_not_expire_while_its_consumers_node_may_return(has_new_lea
     if has_new_leader:
         queue.elect(1)
         queue.wire.clear()
-        queue.current.out = [hello for hello in queue.current.out if hello[0] != 2]
+        queue.current.outbox.messages = [hello for hello in queue.current.outbox.messages if hello[0] != 2]
     queue.cut(2)
     queue.current.limits.configure(QueueSettings(expires=1000))
     for now in (0, 5000):
         queue.current.pump(now)
-    assert not queue.current.closed
+    assert not queue.current.commands.closed
     queue.current.node_lost(2)
     for now in (6000, 8000):
         queue.current.pump(now)
-    assert queue.current.closed
+    assert queue.current.commands.closed
 
 
 def test_a_single_active_consumer_is_not_replaced_when_its_link_is_rerouted() -> None:
@@ -220,8 +220,8 @@ def test_a_single_active_consumer_is_not_replaced_when_its_link_is_rerouted() ->
     first, second = queue.consume(2), queue.consume(3)
     queue.publish()
     queue.current.start_session(2)
-    hellos, queue.current.out = queue.current.out, []
+    hellos, queue.current.outbox.messages = queue.current.outbox.messages, []
     queue.publish()
-    queue.current.out += hellos
+    queue.current.outbox.messages += hellos
     queue.settle()
     assert (len(first.received), len(second.received)) == (2, 0)

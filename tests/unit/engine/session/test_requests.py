@@ -42,7 +42,7 @@ class SteppedQueue:
             self.world.log.append(payload)
             self.uncommitted.append(len(self.world.log))
             self.leader.proposed(len(self.world.log), answers)
-        out, self.leader.out = self.leader.out, []
+        out, self.leader.outbox.messages = self.leader.outbox.messages, []
         return [message for _, message in out]
 
     def commit(self) -> list[m.Message]:

@@ -151,7 +151,7 @@ class World:
             leader.proposed(index, answers)
             leader.applied(index, self.state.apply(index, payload))
         leader.pump()
-        out, leader.out = leader.out, []
+        out, leader.outbox.messages = leader.outbox.messages, []
         self.wire.extend((self.leader_node, node, message) for node, message in out)
         if proposals or out or leader.due == NEVER:
             return bool(proposals or out)

@@ -71,8 +71,10 @@ def test_readers_are_served_round_robin() -> None:
     has_more = True
     while has_more:
         has_more = queue.leader.pump(queue.now)
-        served += [message.consumer for _, message in queue.leader.out if isinstance(message, m.Deliver)]
-        queue.leader.out = []
+        served += [
+            message.consumer for _, message in queue.leader.outbox.messages if isinstance(message, m.Deliver)
+        ]
+        queue.leader.outbox.messages = []
     assert served == [1, 2, 3]
 
 

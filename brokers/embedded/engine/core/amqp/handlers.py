@@ -123,13 +123,9 @@ def _resolve_queue_name(channel: Channel, queue: str) -> str:
     return channel.last_queue
 
 
-def _forward(channel: Channel, method: Any) -> None:
-    _call_broker(channel, method, method.nowait)
-
-
 def _forward_with_queue(channel: Channel, method: Any) -> None:
     queue = _resolve_queue_name(channel, method.queue)
-    _call_broker(channel, replace(method, queue=queue), getattr(method, "nowait", False))
+    _call_broker(channel, replace(method, queue=queue))
 
 
 def _forward_binding(channel: Channel, method: Any) -> None:
@@ -139,7 +135,7 @@ def _forward_binding(channel: Channel, method: Any) -> None:
     _forward_with_queue(channel, method)
 
 
-def _call_broker(channel: Channel, method: m.Method, nowait: bool) -> None:
+def _call_broker(channel: Channel, method: m.Method) -> None:
     """Forward ``method`` to the broker, and keep the channel busy until it replies."""
     finish = channel.begin_wait()
     channel.pending_bind = method if isinstance(method, m.QueueBind) else None
@@ -153,13 +149,11 @@ def _call_broker(channel: Channel, method: m.Method, nowait: bool) -> None:
         elif reply is not None:
             if isinstance(reply, m.QueueDeclareOk):
                 channel.last_queue = reply.queue
-            if not nowait:
+            if not getattr(method, "nowait", False):
                 channel.send(reply)
         channel.resume()
 
-    _call_with_reply(
-        channel, done, lambda done: channel.connection.broker.topology.call(channel, method, done)
-    )
+    _call_with_reply(channel, done, partial(channel.connection.broker.topology.call, channel, method))
 
 
 def _call_with_reply(
@@ -219,9 +213,7 @@ def _consume(channel: Channel, method: m.BasicConsume) -> None:
 
     request = replace(method, queue=queue, consumer_tag=tag)
     _call_with_reply(
-        channel,
-        done,
-        lambda done: channel.connection.broker.subscriptions.consume(channel, consumer, request, done),
+        channel, done, partial(channel.connection.broker.subscriptions.consume, channel, consumer, request)
     )
 
 
@@ -338,11 +330,11 @@ _HANDLERS: dict[type[m.Method], Callable[[Channel, Any], None]] = {
     m.TxSelect: _tx_select,
     m.TxCommit: _tx_commit,
     m.TxRollback: _tx_rollback,
-    m.ExchangeDeclare: _forward,
-    m.ExchangeDelete: _forward,
-    m.ExchangeBind: _forward,
-    m.ExchangeUnbind: _forward,
-    m.QueueDeclare: _forward,
+    m.ExchangeDeclare: _call_broker,
+    m.ExchangeDelete: _call_broker,
+    m.ExchangeBind: _call_broker,
+    m.ExchangeUnbind: _call_broker,
+    m.QueueDeclare: _call_broker,
     m.QueueBind: _forward_binding,
     m.QueueUnbind: _forward_binding,
     m.QueuePurge: _forward_with_queue,

@@ -212,7 +212,7 @@ class Attachments:
 
     def drop_attach_replies(self, node: int) -> None:
         """Drop the replies to new consumers that were pending before ``node`` reconnected."""
-        self.attach_replies = [reply for reply in self.admissions if reply[0] != node]
+        self.attach_replies = [reply for reply in self.attach_replies if reply[0] != node]
 
     def suspend_node(self, node: int) -> None:
         """Stop the consumers of ``node`` until it attaches them again. They keep their unacked messages."""

@@ -76,6 +76,7 @@ class Deliveries:
         While the gate restricts deliveries, the two alternate, so that neither starves.
         """
         self.delivered = 0
+        """The number of deliveries by this leader, including redeliveries."""
         self.redelivered = 0
         self._proposed_watermark = state.watermark
         self._watermark_step = WATERMARK_STEP_RANGE[0]

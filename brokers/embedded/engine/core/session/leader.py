@@ -10,13 +10,12 @@ nodes that serve the queue's clients, which resend their open state in response 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
 from typing import Any, ClassVar
 
 from brokers.embedded.engine.core.metadata.events import Reason
-from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.gate import Gate
@@ -129,7 +128,7 @@ class QueueLeader:
     """The state machine of a queue's leader. It does no I/O.
 
     Feed it with ``receive`` (messages from the clients' nodes) and ``applied`` (committed entries). Then, once
-    per event loop iteration, call ``pump``, propose the result of ``take_proposals``, and send ``out``.
+    per event loop iteration, call ``pump``, propose the result of ``take_proposals``, and send ``outbox.take()``.
 
     Args:
         read: Returns the publish entry at a log index.
@@ -140,21 +139,21 @@ class QueueLeader:
     """
 
     handlers: ClassVar[dict[type[m.Message], tuple[Callable[[QueueLeader], Any], Callable[..., None]]]] = {
-        m.Publish: (attrgetter("_publishes"), Publishes.on_publish),
-        m.Settle: (attrgetter("_settlements"), Settlements.on_settle),
-        m.CommitSettled: (attrgetter("_settlements"), Settlements.on_commit_settled),
-        m.Attach: (attrgetter("_attachments"), Attachments.on_attach),
-        m.Held: (attrgetter("_attachments"), Attachments.on_held),
-        m.AttachReader: (attrgetter("_attachments"), Attachments.on_attach_reader),
-        m.Detach: (attrgetter("_attachments"), Attachments.on_detach),
-        m.Credit: (attrgetter("_attachments"), Attachments.on_credit),
-        m.Limit: (attrgetter("_attachments"), Attachments.on_limit),
-        m.Resumed: (attrgetter("_attachments"), Attachments.on_resumed),
-        m.Get: (attrgetter("_deliveries"), Deliveries.on_get),
-        m.Query: (attrgetter("_commands"), QueueCommands.on_request),
-        m.Close: (attrgetter("_commands"), QueueCommands.on_request),
-        m.Prepare: (attrgetter("_commands"), QueueCommands.on_request),
-        m.Withdraw: (attrgetter("_commands"), QueueCommands.on_withdraw),
+        m.Publish: (attrgetter("publishes"), Publishes.on_publish),
+        m.Settle: (attrgetter("settlements"), Settlements.on_settle),
+        m.CommitSettled: (attrgetter("settlements"), Settlements.on_commit_settled),
+        m.Attach: (attrgetter("attachments"), Attachments.on_attach),
+        m.Held: (attrgetter("attachments"), Attachments.on_held),
+        m.AttachReader: (attrgetter("attachments"), Attachments.on_attach_reader),
+        m.Detach: (attrgetter("attachments"), Attachments.on_detach),
+        m.Credit: (attrgetter("attachments"), Attachments.on_credit),
+        m.Limit: (attrgetter("attachments"), Attachments.on_limit),
+        m.Resumed: (attrgetter("attachments"), Attachments.on_resumed),
+        m.Get: (attrgetter("deliveries"), Deliveries.on_get),
+        m.Query: (attrgetter("commands"), QueueCommands.on_request),
+        m.Close: (attrgetter("commands"), QueueCommands.on_request),
+        m.Prepare: (attrgetter("commands"), QueueCommands.on_request),
+        m.Withdraw: (attrgetter("commands"), QueueCommands.on_withdraw),
         m.Resuming: (attrgetter("_handshakes"), Handshakes.on_resuming),
         m.Disconnected: (lambda leader: leader, lambda leader, node, _: leader.restart_session(node)),
     }
@@ -197,17 +196,17 @@ class QueueLeader:
 
         # No component refers back to the leader, so reference counting alone frees a retired leader.
         dispatcher, readers, limits, recorder = self.dispatcher, self.readers, self.limits, self.recorder
-        self._outbox = outbox = Outbox()
+        self.outbox = outbox = Outbox()
         self._requests = requests = PendingRequests(outbox)
         self._handshakes = Handshakes(group, term, outbox, restart_count)
-        self._publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox)
-        self._settlements = settlements = Settlements(
+        self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox)
+        self.settlements = settlements = Settlements(
             group, state, dispatcher, limits, recorder, outbox, self.gate
         )
-        self._attachments = attachments = Attachments(
+        self.attachments = attachments = Attachments(
             group, term, dispatcher, readers, recorder, outbox, requests, settlements, nodes
         )
-        self._deliveries = Deliveries(
+        self.deliveries = Deliveries(
             group,
             state,
             dispatcher,
@@ -222,88 +221,11 @@ class QueueLeader:
             self.gate,
             now,
         )
-        self._commands = QueueCommands(
+        self.commands = QueueCommands(
             group, state, dispatcher, limits, recorder, outbox, requests, publishes, settlements, attachments
         )
-        for node in self._attachments.awaited_nodes:
+        for node in self.attachments.awaited_nodes:
             self.start_session(node)
-
-    # -- state owned by the components ----------------------------------------------------------------
-
-    @property
-    def out(self) -> list[tuple[int, m.Message]]:
-        """The ``(node, message)`` pairs that are ready to send, in order."""
-        return self._outbox.messages
-
-    @out.setter
-    def out(self, value: list[tuple[int, m.Message]]) -> None:
-        self._outbox.messages = value
-
-    def send_confirms(self) -> None:
-        """Add the confirms of the applied publishes to ``out`` without waiting for the next ``pump``."""
-        self._publishes.send_confirms()
-
-    def take_messages(self) -> list[tuple[int, m.Message]]:
-        """Remove and return ``out``."""
-        messages, self._outbox.messages = self._outbox.messages, []
-        return messages
-
-    @property
-    def exchange_deduplication(self) -> Callable[[], Mapping[str, DeduplicationRule]]:
-        """A callback that returns the deduplication rules of the vhost's exchanges, by exchange name."""
-        return self._publishes.exchange_deduplication
-
-    @exchange_deduplication.setter
-    def exchange_deduplication(self, value: Callable[[], Mapping[str, DeduplicationRule]]) -> None:
-        self._publishes.exchange_deduplication = value
-
-    @property
-    def last_consumer_left(self) -> bool:
-        """True after the last consumer has left. An auto-delete queue is then deleted."""
-        return self._attachments.last_consumer_left
-
-    @last_consumer_left.setter
-    def last_consumer_left(self, value: bool) -> None:
-        self._attachments.last_consumer_left = value
-
-    @property
-    def unreported_nodes(self) -> set[int]:
-        """Unreachable nodes that may have consumers from an earlier leader."""
-        return self._attachments.unreported_nodes
-
-    @unreported_nodes.setter
-    def unreported_nodes(self, value: set[int]) -> None:
-        self._attachments.unreported_nodes = value
-
-    @property
-    def awaited_nodes(self) -> frozenset[int]:
-        """Nodes that have not reported their unacked messages yet. Deliveries wait until this is empty."""
-        return frozenset(self._attachments.awaited_nodes)
-
-    @property
-    def consumers(self) -> int:
-        """The number of consumers, including stream readers."""
-        return self._attachments.consumer_count
-
-    @property
-    def closed(self) -> bool:
-        """True once the queue is being deleted."""
-        return self._commands.closed
-
-    @property
-    def delivered(self) -> int:
-        """The number of deliveries by this leader, including redeliveries."""
-        return self._deliveries.delivered
-
-    @property
-    def redelivered(self) -> int:
-        """The number of redeliveries by this leader."""
-        return self._deliveries.redelivered
-
-    @property
-    def acked(self) -> int:
-        """The number of messages that consumers have acknowledged or rejected at this leader."""
-        return self._settlements.acked
 
     # -- links ----------------------------------------------------------------------------------------
 
@@ -335,7 +257,7 @@ class QueueLeader:
             action(node)
 
     def _dispatch(self, node: int, message: m.Message) -> None:
-        if self._commands.closed:
+        if self.commands.closed:
             return
         if node in self._handshakes.unanswered and not self._handshakes.is_reply(node, message):
             return
@@ -349,7 +271,7 @@ class QueueLeader:
     def restart_session(self, node: int) -> None:
         """Start the handshake at once. All earlier messages of ``node`` must have been handled."""
         self._forget_session(node)
-        self._attachments.suspend_node(node)
+        self.attachments.suspend_node(node)
         self._handshakes.send_hello(node)
 
     def _forget_session(self, node: int) -> None:
@@ -360,40 +282,32 @@ class QueueLeader:
         waiting repeats its request after the next ``Hello``.
         """
         self._requests.drop(lambda n, request: n == node)
-        self._outbox.drop_node(node)
-        self._attachments.drop_attach_replies(node)
-        self._commands.drop_node(node)
-        self._publishes.drop_node(node)
+        self.outbox.drop_node(node)
+        self.attachments.drop_attach_replies(node)
+        self.commands.drop_node(node)
+        self.publishes.drop_node(node)
 
     def node_down(self, node: int) -> None:
         """Requeue the messages that the consumers of an unreachable node hold."""
         self._run_in_order(self._remove_node, node)
 
     def _remove_node(self, node: int) -> None:
-        self._attachments.remove_node(node)
+        self.attachments.remove_node(node)
         self._forget_session(node)
 
     def node_lost(self, node: int) -> None:
         """Stop waiting for the consumers of an unreachable node to return."""
-        self._run_in_order(self._attachments.mark_node_present, node)
-
-    def stop_waiting_for(self, node: int) -> None:
-        """Stop waiting for ``node`` to report its unacked messages. They will be redelivered."""
-        self._attachments.stop_waiting_for(node)
+        self._run_in_order(self.attachments.mark_node_present, node)
 
     # -- requests from the node -----------------------------------------------------------------------
 
     def offer_batch(self, batch: bytes) -> bool:
         """Offer a batch of restored messages for enqueueing. See ``Publishes.offer_batch``."""
-        return self._publishes.offer_batch(batch, is_open=not self._commands.closed)
-
-    def close(self, reason: Reason) -> None:
-        """Close the queue for deletion. See ``QueueCommands.close``."""
-        self._commands.close(reason)
+        return self.publishes.offer_batch(batch, is_open=not self.commands.closed)
 
     def remove_forwarded(self, runs: list[Run]) -> None:
         """Remove messages that a delayed exchange has forwarded to their target queues."""
-        self._settlements.add(SettleOutcome.ACK, runs)
+        self.settlements.add(SettleOutcome.ACK, runs)
         self.dispatcher.settle(None, runs)
 
     # -- the Raft log ---------------------------------------------------------------------------------
@@ -404,8 +318,8 @@ class QueueLeader:
         ``now`` (ms) is stored with the messages. The caller proposes each payload and then calls
         ``proposed``. If Raft rejects a proposal, this object must be discarded.
         """
-        limits, settlements, outbox, requests = self.limits, self._settlements, self._outbox, self._requests
-        publishes = self._publishes.take_entries(now) if self._publishes.batches else []
+        limits, settlements, outbox, requests = self.limits, self.settlements, self.outbox, self._requests
+        publishes = self.publishes.take_entries(now) if self.publishes.batches else []
         settlement_entries = settlements.take_return_entries(now) + limits.take_entries(now)
         others = self._take_other_entries(now, piggyback=bool(publishes or settlement_entries))
         if limits.pending_removals:
@@ -439,22 +353,22 @@ class QueueLeader:
                 proposals.append((journal, []))
             if requests.after_settlements and proposals:
                 requests.defer_until_settled(proposals[-1][1])
-        if requests.after_publishes and self._publishes.uncommitted_count:
+        if requests.after_publishes and self.publishes.uncommitted_count:
             requests.defer_until_committed(proposals)
         return proposals
 
     def _take_other_entries(self, now: int, *, piggyback: bool) -> list[bytes]:
         """Return the entries that neither add nor remove messages."""
         others = list(self.compactor.take_entries()) if self.compactor.is_active else []
-        if self._deliveries.advance_watermark(now, piggyback=piggyback):
-            others.append(self._deliveries.watermark_entry())
+        if self.deliveries.advance_watermark(now, piggyback=piggyback):
+            others.append(self.deliveries.watermark_entry())
         if (gate := self.gate.take_entry()) is not None:
             others.append(gate)
-        if self._commands.closed and (close := self._commands.take_close_entry()) is not None:
+        if self.commands.closed and (close := self.commands.take_close_entry()) is not None:
             others.append(close)
         if self.leadership.needs_entry and not (piggyback or others):
             # Any committed entry confirms leadership. Repeating the watermark changes no state.
-            others.append(self._deliveries.watermark_entry())
+            others.append(self.deliveries.watermark_entry())
         return others
 
     def _waits_for_acks(self) -> bool:
@@ -466,20 +380,20 @@ class QueueLeader:
 
     def proposed(self, index: int, replies: list[tuple[int, m.Message]]) -> None:
         """Record that the entry at ``index`` was proposed. ``replies`` are released when it commits."""
-        self._outbox.last_index = index
+        self.outbox.last_index = index
         self.leadership.proposed(index)
         if self._entries_before_publishes:
             self._entries_before_publishes -= 1
         else:
             self.limits.proposed(index)
         if replies:
-            self._outbox.on_commit[index] = replies
+            self.outbox.on_commit[index] = replies
 
     def applied(self, index: int, result: object) -> None:
         """Handle the ``result`` of ``QueueState.apply`` for the entry at ``index``."""
         self.leadership.applied(index)
         if isinstance(result, (Enqueued, OutOfOrder)):
-            self._publishes.applied(result)
+            self.publishes.applied(result)
         elif isinstance(result, SettledRuns):
             self.dispatcher.on_committed(result.runs, result.body_bytes)
         elif isinstance(result, JournalApplied):
@@ -491,7 +405,7 @@ class QueueLeader:
         elif isinstance(result, Closed):
             self.delete_reason = result.reason
         self.limits.applied(index, result)
-        replies = self._outbox.on_commit.pop(index, None)
+        replies = self.outbox.on_commit.pop(index, None)
         if replies is not None:
             self._requests.release(replies)
 
@@ -499,11 +413,11 @@ class QueueLeader:
     def due(self) -> int:
         """The time (ms) at which ``pump`` must run again even if no event arrives."""
         journal = self.recorder.due
-        acks = self._settlements.acks_due if self._settlements.pending else NEVER
+        acks = self.settlements.acks_due if self.settlements.pending else NEVER
         return min(
             self.limits.due,
             self.gate.due,
-            self._commands.close_deadline,
+            self.commands.close_deadline,
             acks,
             NEVER if journal is None else journal,
         )
@@ -524,7 +438,7 @@ class QueueLeader:
 
     def _count_possible_consumers(self) -> int:
         """Count the consumers, and the unreachable nodes that may have some."""
-        attachments = self._attachments
+        attachments = self.attachments
         return attachments.consumer_count + len(attachments.absent_nodes) + len(attachments.unreported_nodes)
 
     def pump(self, now: int = 0, suspicion_count: int = 0) -> bool:
@@ -532,15 +446,15 @@ class QueueLeader:
 
         ``now`` is in milliseconds. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``.
         """
-        dispatcher, limits, requests, commands = self.dispatcher, self.limits, self._requests, self._commands
-        attachments, leadership = self._attachments, self.leadership
+        dispatcher, limits, requests, commands = self.dispatcher, self.limits, self._requests, self.commands
+        attachments, leadership = self.attachments, self.leadership
         leadership.suspicion_count = suspicion_count
         is_gated = dispatcher.is_gated = self.gate.update(limits.settings.gate, now)
-        self._publishes.send_confirms()
+        self.publishes.send_confirms()
         if self._backlog and self._process_backlog():
             return True
         deadline = commands.take_close_deadline(now)
-        if requests.after_publishes and not self._publishes.uncommitted_count:
+        if requests.after_publishes and not self.publishes.uncommitted_count:
             late, requests.after_publishes = requests.after_publishes, []
             requests.release(list(late))
         # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
@@ -554,13 +468,13 @@ class QueueLeader:
         if attachments.awaited_nodes:
             return False
         # Requeued messages go before newer ones, and purged messages must not be delivered.
-        if self._settlements.pending_returns and self._settlements.process_returns():
+        if self.settlements.pending_returns and self.settlements.process_returns():
             return True
         if commands.purges and commands.process_purges():
             return True
         if dispatcher.groups is not None:
             dispatcher.groups.start_iteration(dispatcher.is_out_of_time)
-        if requests.after_settlements and not (dispatcher.settling or self._publishes.uncommitted_count):
+        if requests.after_settlements and not (dispatcher.settling or self.publishes.uncommitted_count):
             requests.release_after_settlements()
         limits.before_deliveries(now)
         if not leadership.is_confirmed and self._needs_leadership_check():
@@ -570,9 +484,9 @@ class QueueLeader:
         has_more, done = (False, False) if awaits_requeues else self._serve_consumers()
         has_more |= limits.after_deliveries(done, self._count_possible_consumers)
         if limits.is_queue_expired:
-            self.close(Reason.EXPIRED)
+            commands.close(Reason.EXPIRED)
         if requests.gets and not awaits_requeues:
-            self._deliveries.serve_gets()
+            self.deliveries.serve_gets()
         if is_gated and not awaits_requeues:
             has_demand = dispatcher.has_demand() or bool(requests.gets)
             self.gate.finish(
@@ -582,7 +496,7 @@ class QueueLeader:
                 blocked_count=self._count_blocked(),
             )
         if self.readers:
-            has_more |= self._deliveries.serve_readers()
+            has_more |= self.deliveries.serve_readers()
         if requests.commands:
             commands.serve(now, deadline)
             has_more |= commands.process_purges()
@@ -607,7 +521,7 @@ class QueueLeader:
         ready = dispatcher.ready
         if dispatcher.groups is None and not ready:
             return False, True
-        if dispatcher.has_demand() and self._deliveries.serve_consumers(ready):
+        if dispatcher.has_demand() and self.deliveries.serve_consumers(ready):
             return True, False
         if dispatcher.is_searching:
             return False, False

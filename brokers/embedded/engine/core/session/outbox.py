@@ -48,6 +48,11 @@ class Outbox:
             self.messages.extend(self.after_settlement)
         self.after_settlement = []
 
+    def take(self) -> list[tuple[int, m.Message]]:
+        """Remove and return the ``(node, message)`` pairs that are ready to send."""
+        messages, self.messages = self.messages, []
+        return messages
+
     def drop_node(self, node: int) -> None:
         """Drop the deferred replies for ``node``."""
         self.settled_to.pop(node, None)

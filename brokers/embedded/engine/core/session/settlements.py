@@ -103,6 +103,7 @@ class Settlements:
         self._outbox = outbox
         self._gate = gate
         self.acked = 0
+        """The number of messages that consumers have acknowledged or rejected at this leader."""
         self.pending: dict[SettleOutcome, list[Run]] = {}
         self.acks_due = 0
         self._pending_ack_count = 0

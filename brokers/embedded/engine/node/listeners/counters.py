@@ -149,9 +149,9 @@ def queue_counts(leader: QueueLeader, message_counts: MessageCounts) -> QueueCou
     died = message_counts.died
     return {
         "published": message_counts.published,
-        "delivered": leader.delivered,
-        "acked": leader.acked,
-        "redelivered": leader.redelivered,
+        "delivered": leader.deliveries.delivered,
+        "acked": leader.settlements.acked,
+        "redelivered": leader.deliveries.redelivered,
         "expired": message_counts.expired,
         "dropped": message_counts.dropped,
         "dead_lettered_expired": died[SettleOutcome.EXPIRE],

@@ -407,7 +407,7 @@ class Queues:
         """Close a queue that this node leads, so that it accepts nothing more and is deleted."""
         replica = self.replicas.get(group)
         if replica is not None and replica.leader is not None:
-            replica.leader.close(reason)
+            replica.leader.commands.close(reason)
             self.schedule_leader(replica)
 
     def drop_replica(self, group: int) -> None:
@@ -466,8 +466,8 @@ class Queues:
             return
         peers = () if replica.group in self._deferred_hellos else self._peers.links
         leader = replica.become_leader(term, [self._me, *peers], settings)
-        leader.exchange_deduplication = partial(self._deduplication_rules, replica.group)
-        leader.unreported_nodes = self._unreachable_nodes()
+        leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
+        leader.attachments.unreported_nodes = self._unreachable_nodes()
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
         leader.dispatcher.consumers.can_send_to = partial(self._can_deliver_to, replica.group)
         leader.dispatcher.is_out_of_time = self._is_slice_over
@@ -549,8 +549,8 @@ class Queues:
                 report_queue_fault(group, error, self._on_fault)
         if replica.leader is not None:
             try:
-                replica.leader.send_confirms()
-                for node, message in replica.leader.take_messages():
+                replica.leader.publishes.send_confirms()
+                for node, message in replica.leader.outbox.take():
                     self.send(node, message)
             except Exception as error:
                 report_queue_fault(group, error, self._on_fault)
@@ -726,10 +726,10 @@ class Queues:
             leader.proposed(index, answers)
         if isinstance(replica, TransientReplica) and replica.commit():
             has_more = True
-        for node, message in leader.take_messages():
+        for node, message in leader.outbox.take():
             self.send(node, message)
-        if leader.last_consumer_left:
-            leader.last_consumer_left = False
+        if leader.attachments.last_consumer_left:
+            leader.attachments.last_consumer_left = False
             self.observer.on_last_consumer_gone(replica.group)
         if leader.delete_reason:
             reason, leader.delete_reason = leader.delete_reason, ""
@@ -861,12 +861,12 @@ class Queues:
         for group in list(self._awaiting_resume):
             replica = self.replicas.get(group)
             leader = replica.leader if replica is not None else None
-            if replica is None or leader is None or not leader.awaited_nodes:
+            if replica is None or leader is None or not leader.attachments.awaited_nodes:
                 self._awaiting_resume.discard(group)
                 continue
-            for node in leader.awaited_nodes:
+            for node in tuple(leader.attachments.awaited_nodes):
                 if node != self._me and not self._replication.multi.is_peer_alive(node):
-                    leader.stop_waiting_for(node)
+                    leader.attachments.stop_waiting_for(node)
                     self.schedule_leader(replica)
 
 
