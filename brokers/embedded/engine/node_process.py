@@ -52,7 +52,6 @@ from brokers.embedded.engine.management.salvage import SalvageApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
 from brokers.embedded.engine.management.traffic_control import TrafficControlApi
-from brokers.embedded.engine.management.user_messages import UserMessagesApi
 from brokers.embedded.engine.node.alarms import DISK, Alarms
 from brokers.embedded.engine.node.clocks import SteadyClock, boot_time_ns
 from brokers.embedded.engine.node.cluster.applier import Applier
@@ -358,10 +357,10 @@ class Node:
             links=credentials.links,
             lookup_secret=machines.lookup_invitation_secret,
         )
-        attachments, user_messages = AttachmentsApi(*layers, credentials), UserMessagesApi(*layers)
+        attachments = AttachmentsApi(*layers, credentials)
         for api in (
             *(self.api, self._locator, self.repairs, self.disk_scan, machines),
-            *(attachments, nodes, scrub, surplus, traffic, user_messages),
+            *(attachments, nodes, scrub, surplus, traffic),
             AdminApi(*layers, view.connections),
             ArchiveApi(*layers, self.snapshots),
             AuthenticationApi(*layers),
@@ -375,7 +374,7 @@ class Node:
             ForcedRecoveryApi(*layers, self.replica_store),
             HistoryApi(*layers),
             MessageGroupsApi(*layers),
-            MessagesApi(*layers, user_messages.publish),
+            MessagesApi(*layers),
             NodeLogsApi(*layers),
             OverviewApi(*layers, self.listener, view),
             RedriveApi(*layers),

@@ -20,6 +20,8 @@ from brokers.embedded.engine.management.clients import (
     ConnectionRates,
     channel_row,
     connection_row,
+    consumers_of,
+    group_of,
 )
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.pacing import Pacer
@@ -121,12 +123,12 @@ class ClientDetailsApi(ManagementApi):
 
     async def _consumer_rows(self, sockets: list[AmqpSocket], queue: str) -> list[Row]:
         consumers = [consumer for socket in sockets for consumer in _consumers(socket, queue)]
-        settings = (self._queues.settings(_group(consumer)) for consumer in consumers)
+        settings = (self._queues.settings(group_of(consumer)) for consumer in consumers)
         active = {}
         if any(queue_settings is not None and queue_settings.single_active for queue_settings in settings):
             answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
             active = {group: (node, handle) for answer in answers.values() for group, node, handle in answer}
-        return [self._consumer_row(consumer, active.get(_group(consumer))) for consumer in consumers]
+        return [self._consumer_row(consumer, active.get(group_of(consumer))) for consumer in consumers]
 
     def _consumer_row(self, consumer: Consumer, single_active: tuple[int, int] | None) -> Row:
         connection = consumer.channel.connection
@@ -162,11 +164,6 @@ def _serial(socket: AmqpSocket) -> int:
     return int(socket.id.rpartition("-")[2])
 
 
-def _group(consumer: Consumer) -> int:
-    """Return the Raft group ID of the consumer's queue, or 0 for direct reply-to, which has no queue."""
-    return getattr(consumer.queue, "group", 0)
-
-
 def _row_count(socket: AmqpSocket, kind: str, queue: str) -> int:
     if kind == "consumers":
         return sum(1 for _ in _consumers(socket, queue))
@@ -174,8 +171,4 @@ def _row_count(socket: AmqpSocket, kind: str, queue: str) -> int:
 
 
 def _consumers(socket: AmqpSocket, queue: str) -> Iterator[Consumer]:
-    for channel in socket.connection.channels.values():
-        for consumer in channel.consumers.values():
-            # ``queue`` is unset while the broker has not accepted the subscription.
-            if hasattr(consumer, "queue") and queue in ("", consumer.queue.name):
-                yield consumer
+    return (consumer for consumer in consumers_of(socket.connection) if queue in ("", consumer.queue.name))

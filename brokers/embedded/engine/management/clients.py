@@ -102,7 +102,7 @@ class ClientRows(Component):
         groups = self._matching_groups(query) if query.queue else None
         return [
             connection_row(self._local.me.name, socket, meter)
-            async for socket, meter in self._clients_with_rates(query)
+            async for socket, meter in self.measure(lambda: self._clients(query))
             if groups is None
             or any(not groups.isdisjoint(flow.queues) for flow in self._traffic.flows_of(socket.connection))
         ]
@@ -110,7 +110,7 @@ class ClientRows(Component):
     async def channels(self, query: Query) -> list[rows.Channel]:
         return [
             channel_row(self._local.me.name, socket, channel, meter)
-            async for socket, meter in self._clients_with_rates(query)
+            async for socket, meter in self.measure(lambda: self._clients(query))
             for channel in list(socket.connection.channels.values())
         ]
 
@@ -119,17 +119,8 @@ class ClientRows(Component):
         groups = self._matching_groups(query) if query.queue else None
         return [
             self._consumer_row(socket, consumer, meter, active)
-            async for socket, meter in self._clients_with_rates(query, groups)
-            for consumer in _consumers(socket.connection, groups)
-        ]
-
-    def active(self) -> list[api.ActiveConsumer]:
-        """Return the single active consumers of the queues that this node leads."""
-        return [
-            (replica.group, *active.key)
-            for replica, leader in self._queues.local_leaders()
-            if leader.dispatcher.consumers.is_single_active
-            and (active := leader.dispatcher.consumers.active) is not None
+            async for socket, meter in self.measure(lambda: self._clients(query, groups))
+            for consumer in consumers_of(socket.connection, groups)
         ]
 
     def _matching_groups(self, query: Query) -> frozenset[int]:
@@ -140,11 +131,6 @@ class ClientRows(Component):
             for vhost in vhosts
             if query.vhost in ("", vhost.name) and query.queue in vhost.queues
         )
-
-    def _clients_with_rates(
-        self, query: Query, groups: QueueGroups = None
-    ) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
-        return self.measure(lambda: self._clients(query, groups))
 
     async def measure(self, sockets: SocketSelector) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         """Yield the selected connections with up-to-date rates."""
@@ -173,7 +159,7 @@ class ClientRows(Component):
             if not visited % YIELD_AFTER_CONNECTIONS:
                 await asyncio.sleep(0)
 
-    def _clients(self, query: Query, groups: QueueGroups) -> Iterator[AmqpSocket]:
+    def _clients(self, query: Query, groups: QueueGroups = None) -> Iterator[AmqpSocket]:
         for socket in sorted(self._sockets.by_connection.values(), key=lambda socket: socket.connected_at):
             connection = socket.connection
             if (
@@ -183,7 +169,7 @@ class ClientRows(Component):
                 and query.vhost in ("", connection.vhost)
                 and query.user in ("", connection.user)
                 and query.node in ("", self._local.me.name)
-                and (groups is None or any(_consumers(connection, groups)))
+                and (groups is None or any(consumers_of(connection, groups)))
             ):
                 yield socket
 
@@ -192,7 +178,7 @@ class ClientRows(Component):
     ) -> rows.Consumer:
         channel = consumer.channel
         connection = channel.connection
-        group = getattr(consumer.queue, "group", 0)
+        group = group_of(consumer)
         info = self._metadata.state.by_group.get(group)
         is_active = active.get(group) in (None, (self._local.me.id, consumer.handle))
         delivered, acked = meter.rates_of((channel.number, consumer.tag), 2)
@@ -221,10 +207,16 @@ class ClientRows(Component):
         )
 
 
-def _consumers(connection: Connection, groups: QueueGroups) -> Iterator[Consumer]:
+def group_of(consumer: Consumer) -> int:
+    """Return the Raft group ID of the consumer's queue, or 0 for direct reply-to, which has no queue."""
+    return getattr(consumer.queue, "group", 0)
+
+
+def consumers_of(connection: Connection, groups: QueueGroups = None) -> Iterator[Consumer]:
     for channel in list(connection.channels.values()):
         for consumer in list(channel.consumers.values()):
-            if groups is None or getattr(consumer.queue, "group", 0) in groups:
+            # ``queue`` is unset while the broker has not accepted the subscription.
+            if hasattr(consumer, "queue") and (groups is None or group_of(consumer) in groups):
                 yield consumer
 
 
@@ -380,7 +372,12 @@ class ClientsApi(ManagementApi):
         return [entry for answer in answers.values() for entry in answer]
 
     async def do_active_consumers_here(self, command: api.ActiveConsumersHere) -> list[api.ActiveConsumer]:
-        return self._rows.active()
+        return [
+            (replica.group, *active.key)
+            for replica, leader in self._queues.local_leaders()
+            if leader.dispatcher.consumers.is_single_active
+            and (active := leader.dispatcher.consumers.active) is not None
+        ]
 
     # -- single connections ---------------------------------------------------------------------------
 

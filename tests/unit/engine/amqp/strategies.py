@@ -7,9 +7,10 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from brokers.embedded.engine.core.amqp.methods import Method, all_methods
+from brokers.embedded.engine.core.amqp.methods import Method
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.amqp.wire import _BY_ID
 
 SURROGATE = "\udcff"
 """The surrogate escape of a byte that is not valid UTF-8."""
@@ -57,7 +58,7 @@ def _instances(cls: type[Method]) -> st.SearchStrategy[Method]:
     return st.builds(cls, **arguments)
 
 
-methods = st.sampled_from(all_methods()).flatmap(_instances)
+methods = st.sampled_from(list(_BY_ID.values())).flatmap(_instances)
 
 _octet = st.integers(0, 255)
 properties = st.builds(

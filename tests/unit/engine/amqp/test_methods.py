@@ -4,6 +4,7 @@ from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.wire import _BY_ID
 from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.amqp.strategies import methods
 
@@ -35,7 +36,7 @@ def test_method_encoding_matches_the_specification(method: m.Method, payload: by
 
 
 def test_every_method_of_the_protocol_and_its_extensions_is_known() -> None:
-    names = {cls.name for cls in m.all_methods()}
+    names = {cls.name for cls in _BY_ID.values()}
     assert len(names) == 66
     assert {
         "queue.declare-ok",

@@ -18,14 +18,12 @@ from brokers.embedded.engine.core.amqp.wire import (
     RoutingKey,
     Short,
     ShortString,
-    all_methods,
     decode_method,
     encode,
     method,
-    method_class,
 )
 
-__all__ = ["Method", "all_methods", "decode_method", "encode", "method_class"]
+__all__ = ["Method", "decode_method", "encode"]
 
 
 # connection (10)

@@ -78,15 +78,6 @@ def _layout(cls: type[Method]) -> list[tuple[str, str, bool]]:
     return layout
 
 
-def method_class(method_key: int) -> type[Method] | None:
-    """Return the class registered for ``class_id << 16 | method_id``, or None."""
-    return _BY_ID.get(method_key)
-
-
-def all_methods() -> list[type[Method]]:
-    return list(_BY_ID.values())
-
-
 def decode_method(payload: bytes) -> Method:
     """Decode the payload of a method frame.
 
