@@ -88,10 +88,10 @@ class Core:
         self.delivered: deque[tuple[int, int]] = deque()
         self.now = self.serial = 0
         self.longest_iteration_s = 0.0
-        self.lead()
+        self.become_leader()
 
-    def lead(self) -> None:
-        self.state.open_term(self.state.applied + 1)
+    def become_leader(self) -> None:
+        self.state.apply_term_start(self.state.applied + 1)
         self.leader = QueueLeader(1, 1, self.state, [], self.log.__getitem__, self.settings, self.now)
         self.leader.receive(1, m.Attach(1, 1, WINDOW, False, False, False, False, False, 0, 0, []))
 
@@ -111,10 +111,10 @@ class Core:
                     self.log[index] = entries.EntryMessages(payload)
                 self.leader.proposed(index, replies)
                 self.leader.applied(index, self.state.apply(index, payload))
-            for _, message in self.leader.out:
+            for _, message in self.leader.outbox.messages:
                 if isinstance(message, m.Deliver):
                     self.delivered += [(first, first + len(ends)) for first, _, ends, _ in message.pieces]
-            self.leader.out = []
+            self.leader.outbox.messages = []
             self.longest_iteration_s = max(self.longest_iteration_s, time.process_time() - started_at)
 
 
@@ -141,9 +141,8 @@ def report_core() -> None:
             core.run_until_idle()
             while core.delivered:
                 core.leader.receive(1, m.Settle(1, 1, 1, ACK, [core.delivered.popleft()]))
-        print(
-            f"{name:32}{(time.process_time() - started_at) / core.leader.delivered * 1e6:8.2f} µs per message"
-        )
+        cpu_us = (time.process_time() - started_at) / core.leader.deliveries.delivered * 1e6
+        print(f"{name:32}{cpu_us:8.2f} µs per message")
     for name, blocked in (("1 blocked group", range(1)), ("100 interleaved blocked groups", range(100))):
         core = Core("key")
         for batch in (*_batches(blocked, BACKLOG), next(_batches(["other"], WINDOW))[:1]):
@@ -151,7 +150,7 @@ def report_core() -> None:
             core.run_until_idle()
         core.delivered.clear()
         core.longest_iteration_s, started_at = 0.0, time.process_time()
-        core.lead()
+        core.become_leader()
         core.run_until_idle()
         print(
             f"{name:32}{(time.process_time() - started_at) * 1000:8.1f} ms from a new leader to the delivery of "

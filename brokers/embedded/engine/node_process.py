@@ -33,7 +33,7 @@ from brokers.embedded.engine.management.client_details import ClientDetailsApi
 from brokers.embedded.engine.management.clients import ClientRows, ClientsApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.console_host import ConsoleHostApi, ConsoleTokens
-from brokers.embedded.engine.management.dead_letter_survey import SurveyApi
+from brokers.embedded.engine.management.dead_letter_summary import DeadLetterSummaryApi
 from brokers.embedded.engine.management.delayed_messages import DelayedApi
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.forced_recovery import ForcedRecoveryApi
@@ -52,16 +52,15 @@ from brokers.embedded.engine.management.salvage import SalvageApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
 from brokers.embedded.engine.management.traffic_control import TrafficControlApi
-from brokers.embedded.engine.management.user_messages import UserMessagesApi
 from brokers.embedded.engine.node.alarms import DISK, Alarms
 from brokers.embedded.engine.node.clocks import SteadyClock, boot_time_ns
 from brokers.embedded.engine.node.cluster.applier import Applier
 from brokers.embedded.engine.node.cluster.balancer import Balancer
-from brokers.embedded.engine.node.cluster.directory import Directory
+from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
 from brokers.embedded.engine.node.cluster.discovery import DiscoveryApi
 from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.cluster.isolation import Isolation
-from brokers.embedded.engine.node.cluster.locator import Locator
+from brokers.embedded.engine.node.cluster.locator import PeerLocator
 from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
 from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.membership import Memberships
@@ -71,7 +70,7 @@ from brokers.embedded.engine.node.cluster.peer_dispatcher import PeerDispatcher
 from brokers.embedded.engine.node.cluster.peers import LEASE, REPLY, Peers
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess, StartupDefinitions
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.cluster.rpc import Calls, Committer
+from brokers.embedded.engine.node.cluster.rpc import Committer, RpcDispatcher
 from brokers.embedded.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.embedded.engine.node.cluster.startup import Startup
 from brokers.embedded.engine.node.disk_scan import DiskScan
@@ -85,7 +84,7 @@ from brokers.embedded.engine.node.listeners.amqp import (
 from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressure
 from brokers.embedded.engine.node.listeners.broker import ClientControls, NodeBroker
 from brokers.embedded.engine.node.listeners.consumer_timeouts import AckTimeouts
-from brokers.embedded.engine.node.listeners.direct_reply_to import Replies
+from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.tunnel import TunnelHandshake
 from brokers.embedded.engine.node.local_node import Credentials, LocalNode
@@ -128,7 +127,6 @@ class Node:
         loop: asyncio.AbstractEventLoop,
         request_shutdown: Callable[[], None] = lambda: None,
     ) -> None:
-        self.turn_count = 0
         self._is_closing = False
         self._tasks: list[asyncio.Task[None]] = []
         self.local = LocalNode(config, me, loop.time())
@@ -201,8 +199,8 @@ class Node:
             members=lambda: metadata.state.nodes.keys(),
         )
         scheduler.on_tick(Phase.LEASE, lease.tick)
-        self.directory = directory = Directory(metadata, local, peers)
-        self.calls = Calls(
+        self.directory = directory = ClusterDirectory(metadata, local, peers)
+        self.calls = RpcDispatcher(
             metadata,
             local,
             directory,
@@ -226,7 +224,7 @@ class Node:
             on_own_change=lambda command, result: self.broker.events.command_applied(command, result),
         )
         scheduler.on_tick(Phase.REQUESTS, lambda: self.service.tick(scheduler.now()))
-        self._locator = Locator(cluster, self._credentials)
+        self._locator = PeerLocator(cluster, self._credentials)
         self.disks = disks = SlowDiskDetector()
         scheduler.on_tick(
             Phase.SLOW_CHECKS, lambda: disks.record_sample(me, log.stalled_for(scheduler.now()))
@@ -239,7 +237,7 @@ class Node:
         time_slice = TimeSlice(time.monotonic)
         scheduler.add_work_source(lambda: time_slice.deferred_count)
         flow, input_memory = PublishFlowControl(self.lease.is_valid), InputMemory()
-        revocation = Revocation(self.metadata, time_slice, lambda connection: connections.get(connection, ""))
+        revocation = Revocation(self.metadata, time_slice, connections)
         self.sockets = ClientSockets(scheduler)
         self.queues: Queues = Queues(
             cluster,
@@ -259,7 +257,7 @@ class Node:
             exempt_bytes=lambda: self.backpressure.exempt_bytes,
         )
         self.backpressure = QueueBackpressure(cluster, self.queues, self.alarms, connections)
-        self.replies = Replies(
+        self.replies = DirectReplies(
             self.local.me.id,
             lambda node, parts, address: peers.send(node, REPLY, parts, address),
             self.lease.is_current,
@@ -278,8 +276,8 @@ class Node:
         )
         scheduler.on_tick(Phase.REQUESTS, self.broker.requests.tick)
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: self.broker.events.report_alarms(self.alarms.active))
-        self._committer = Committer(scheduler, self.broker)
-        return MessagingLayer(listener_config, self.sockets, self.broker, self.alarms, self.queues)
+        committer = Committer(scheduler, self.broker.topology)
+        return MessagingLayer(listener_config, self.sockets, self.broker, self.alarms, self.queues, committer)
 
     def _build_listener(self, messaging: MessagingLayer) -> None:
         """Build the components that accept clients, on the AMQP ports and through the cluster port."""
@@ -312,7 +310,7 @@ class Node:
         queues, service, snapshots = self.queues, self.service, self.snapshots
         self.replica_store = store = ReplicaStore(cluster, queues)
         self.memberships = memberships = Memberships(cluster, service, queues, store)
-        self.machines = machines = Machines(cluster, self._committer, self._credentials)
+        self.machines = machines = Machines(cluster, messaging.committer, self._credentials)
         self.draining = Draining(cluster, messaging)
         self.delays = Delays(self.metadata, queues, self.scheduler.loop)
         self.scheduler.on_tick(Phase.QUEUES, self.delays.tick)
@@ -342,12 +340,8 @@ class Node:
         self, cluster: ClusterLayer, messaging: MessagingLayer, request_shutdown: Callable[[], None]
     ) -> None:
         """Build the control server and register the methods of the control API."""
-        layers, view, machines, credentials = (
-            (cluster, messaging),
-            self.view,
-            self.machines,
-            self._credentials,
-        )
+        layers = cluster, messaging
+        view, machines, credentials = self.view, self.machines, self._credentials
         self.console_tokens: ConsoleTokens = ConsoleTokens(*layers)
         self.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)
         client_rows, traffic = ClientRows(*layers), TrafficApi(*layers)
@@ -363,10 +357,10 @@ class Node:
             links=credentials.links,
             lookup_secret=machines.lookup_invitation_secret,
         )
-        attachments, user_messages = AttachmentsApi(*layers, credentials), UserMessagesApi(*layers)
+        attachments = AttachmentsApi(*layers, credentials)
         for api in (
             *(self.api, self._locator, self.repairs, self.disk_scan, machines),
-            *(attachments, nodes, scrub, surplus, traffic, user_messages),
+            *(attachments, nodes, scrub, surplus, traffic),
             AdminApi(*layers, view.connections),
             ArchiveApi(*layers, self.snapshots),
             AuthenticationApi(*layers),
@@ -380,7 +374,7 @@ class Node:
             ForcedRecoveryApi(*layers, self.replica_store),
             HistoryApi(*layers),
             MessageGroupsApi(*layers),
-            MessagesApi(*layers, user_messages.publish),
+            MessagesApi(*layers),
             NodeLogsApi(*layers),
             OverviewApi(*layers, self.listener, view),
             RedriveApi(*layers),
@@ -388,7 +382,7 @@ class Node:
             RetentionLeaseApi(*layers),
             RotationApi(*layers, credentials, machines, self.control, attachments),
             SalvageApi(*layers, self.repairs),
-            SurveyApi(*layers),
+            DeadLetterSummaryApi(*layers),
             TailsApi(*layers),
             TopologyApi(*layers),
             TrafficControlApi(*layers, view),
@@ -462,7 +456,6 @@ class Node:
     def _turn(self) -> None:
         if self._is_closing:
             return
-        self.turn_count += 1
         try:
             self.broker.slice.run_deferred()
             self.queues.flush_links()

@@ -40,7 +40,7 @@ def _unimplemented(channel: Channel, method: m.Method) -> None:
 # channel, access, confirm, tx
 
 
-def _second_open(channel: Channel, method: m.ChannelOpen) -> None:
+def _reject_duplicate_open(channel: Channel, method: m.ChannelOpen) -> None:
     raise errors.channel_error("second 'channel.open' seen")
 
 
@@ -62,7 +62,7 @@ def _flow(channel: Channel, method: m.ChannelFlow) -> None:
     channel.send(m.ChannelFlowOk(True))
 
 
-def _access(channel: Channel, method: m.AccessRequest) -> None:
+def _access_request(channel: Channel, method: m.AccessRequest) -> None:
     channel.send(m.AccessRequestOk(1))
 
 
@@ -123,13 +123,9 @@ def _resolve_queue_name(channel: Channel, queue: str) -> str:
     return channel.last_queue
 
 
-def _forward(channel: Channel, method: Any) -> None:
-    _call_broker(channel, method, method.nowait)
-
-
 def _forward_with_queue(channel: Channel, method: Any) -> None:
     queue = _resolve_queue_name(channel, method.queue)
-    _call_broker(channel, replace(method, queue=queue), getattr(method, "nowait", False))
+    _call_broker(channel, replace(method, queue=queue))
 
 
 def _forward_binding(channel: Channel, method: Any) -> None:
@@ -139,7 +135,7 @@ def _forward_binding(channel: Channel, method: Any) -> None:
     _forward_with_queue(channel, method)
 
 
-def _call_broker(channel: Channel, method: m.Method, nowait: bool) -> None:
+def _call_broker(channel: Channel, method: m.Method) -> None:
     """Forward ``method`` to the broker, and keep the channel busy until it replies."""
     finish = channel.begin_wait()
     channel.pending_bind = method if isinstance(method, m.QueueBind) else None
@@ -153,13 +149,11 @@ def _call_broker(channel: Channel, method: m.Method, nowait: bool) -> None:
         elif reply is not None:
             if isinstance(reply, m.QueueDeclareOk):
                 channel.last_queue = reply.queue
-            if not nowait:
+            if not getattr(method, "nowait", False):
                 channel.send(reply)
         channel.resume()
 
-    _call_with_reply(
-        channel, done, lambda done: channel.connection.broker.topology.call(channel, method, done)
-    )
+    _call_with_reply(channel, done, partial(channel.connection.broker.topology.call, channel, method))
 
 
 def _call_with_reply(
@@ -219,9 +213,7 @@ def _consume(channel: Channel, method: m.BasicConsume) -> None:
 
     request = replace(method, queue=queue, consumer_tag=tag)
     _call_with_reply(
-        channel,
-        done,
-        lambda done: channel.connection.broker.subscriptions.consume(channel, consumer, request, done),
+        channel, done, partial(channel.connection.broker.subscriptions.consume, channel, consumer, request)
     )
 
 
@@ -267,10 +259,9 @@ def _get(channel: Channel, method: m.BasicGet) -> None:
             _send_get_ok(channel, holder, result, ready)
         channel.resume()
 
-    request = replace(method, queue=queue)
-    _call_with_reply(
-        channel, done, lambda done: channel.connection.broker.subscriptions.get(channel, request, done)
-    )
+    request, subscriptions = replace(method, queue=queue), channel.connection.broker.subscriptions
+    create_holder = partial(Consumer, channel, "", no_ack=method.no_ack, is_get_holder=True)
+    _call_with_reply(channel, done, partial(subscriptions.get, channel, request, create_holder))
 
 
 def _send_get_ok(channel: Channel, holder: Consumer, delivery: Delivery, ready: int) -> None:
@@ -331,19 +322,19 @@ def _recover(channel: Channel, method: m.BasicRecover | m.BasicRecoverAsync) -> 
 
 
 _HANDLERS: dict[type[m.Method], Callable[[Channel, Any], None]] = {
-    m.ChannelOpen: _second_open,
+    m.ChannelOpen: _reject_duplicate_open,
     m.ChannelClose: _close,
     m.ChannelFlow: _flow,
-    m.AccessRequest: _access,
+    m.AccessRequest: _access_request,
     m.ConfirmSelect: _confirm_select,
     m.TxSelect: _tx_select,
     m.TxCommit: _tx_commit,
     m.TxRollback: _tx_rollback,
-    m.ExchangeDeclare: _forward,
-    m.ExchangeDelete: _forward,
-    m.ExchangeBind: _forward,
-    m.ExchangeUnbind: _forward,
-    m.QueueDeclare: _forward,
+    m.ExchangeDeclare: _call_broker,
+    m.ExchangeDelete: _call_broker,
+    m.ExchangeBind: _call_broker,
+    m.ExchangeUnbind: _call_broker,
+    m.QueueDeclare: _call_broker,
     m.QueueBind: _forward_binding,
     m.QueueUnbind: _forward_binding,
     m.QueuePurge: _forward_with_queue,

@@ -37,8 +37,8 @@ from brokers.embedded.engine.node.listeners.requests import OutcomeUnknownError,
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
-    from brokers.embedded.engine.node.cluster.directory import Directory
-    from brokers.embedded.engine.node.listeners.broker import NodeBroker
+    from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
+    from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
     from brokers.embedded.engine.node.local_node import LocalNode
     from brokers.embedded.engine.node.scheduler import Scheduler
 
@@ -64,14 +64,14 @@ calling_user: ContextVar[str] = ContextVar("calling_user", default="")
 _log = logging.getLogger(__name__)
 
 
-class Calls:
+class RpcDispatcher:
     """The registry of control API ``methods``, and the RPC client and server for calls between nodes."""
 
     def __init__(
         self,
         metadata: Metadata,
         local: LocalNode,
-        directory: Directory,
+        directory: ClusterDirectory,
         peers: Peers,
         lease: TopologyLease,
         run_with_token: Callable[[str, Params, Method], Awaitable[object]],
@@ -266,17 +266,20 @@ class Api:
 class Committer:
     """Commits metadata commands for control API methods and waits for the result."""
 
-    def __init__(self, scheduler: Scheduler, broker: NodeBroker) -> None:
+    def __init__(self, scheduler: Scheduler, topology: TopologyRequests) -> None:
         self._scheduler = scheduler
-        self._broker = broker
+        self._topology = topology
 
     async def commit(self, command: Command) -> dict[str, Any]:
         """Commit ``command`` and return its result value. Raise ControlError if it is rejected."""
         command = performed_by(command, calling_user.get())
-        result: Result = await self.await_result(lambda done: self._broker.submit(command, done))
+        result: Result = await self.await_result(lambda done: self._topology.submit(command, done))
         if result.error is not None:
             raise to_control_error(result.error)
         return result.value if isinstance(result.value, dict) else {}
+
+    async def await_current_metadata(self) -> None:
+        await self.await_result(self._topology.await_lease)
 
     async def await_result(self, begin: Callable[[Callable[[Any], None]], Request]) -> Any:
         """Start a broker request with ``begin(done)``, and return the value passed to ``done``.
@@ -296,7 +299,7 @@ class Committer:
         return value
 
 
-def report_time(report: api.Table) -> int:
+def parse_report_time(report: api.Table) -> int:
     """Return the time that identifies an audit report. Raises ControlError ``bad-params``."""
     return validate(report.get("at"), api.Natural, "at")
 
