@@ -12,11 +12,17 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import to_builtins
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.amqp.connection import ConnectionState
 from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.management.clients import ClientRows, Meter, channel_row, connection_row
+from brokers.embedded.engine.management.clients import (
+    ClientRows,
+    ConnectionRates,
+    channel_row,
+    connection_row,
+    consumers_of,
+    group_of,
+)
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -94,7 +100,7 @@ class ClientDetailsApi(ManagementApi):
             ):
                 yield socket
 
-    def _connection_row(self, socket: AmqpSocket, meter: Meter) -> Row:
+    def _connection_row(self, socket: AmqpSocket, meter: ConnectionRates) -> Row:
         connection = socket.connection
         return {
             **to_builtins(connection_row(self._local.me.name, socket, meter)),
@@ -106,7 +112,7 @@ class ClientDetailsApi(ManagementApi):
             "unsent_bytes": socket.unsent_bytes,
         }
 
-    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: Meter) -> Row:
+    def _channel_row(self, socket: AmqpSocket, channel: Channel, meter: ConnectionRates) -> Row:
         tx = channel.tx
         return {
             **to_builtins(channel_row(self._local.me.name, socket, channel, meter)),
@@ -117,12 +123,12 @@ class ClientDetailsApi(ManagementApi):
 
     async def _consumer_rows(self, sockets: list[AmqpSocket], queue: str) -> list[Row]:
         consumers = [consumer for socket in sockets for consumer in _consumers(socket, queue)]
-        settings = (self._queues.settings(_group(consumer)) for consumer in consumers)
+        settings = (self._queues.settings(group_of(consumer)) for consumer in consumers)
         active = {}
         if any(queue_settings is not None and queue_settings.single_active for queue_settings in settings):
             answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
             active = {group: (node, handle) for answer in answers.values() for group, node, handle in answer}
-        return [self._consumer_row(consumer, active.get(_group(consumer))) for consumer in consumers]
+        return [self._consumer_row(consumer, active.get(group_of(consumer))) for consumer in consumers]
 
     def _consumer_row(self, consumer: Consumer, single_active: tuple[int, int] | None) -> Row:
         connection = consumer.channel.connection
@@ -148,7 +154,7 @@ def _is_open(socket: AmqpSocket) -> bool:
     """Return whether the socket belongs to an application that has opened a virtual host and is being served."""
     connection = socket.connection
     return (
-        connection.state is ConnectionState.RUNNING
+        connection.is_running
         and not connection.is_close_pending
         and connection.vhost not in ("", CONSOLE_VHOST)
     )
@@ -158,11 +164,6 @@ def _serial(socket: AmqpSocket) -> int:
     return int(socket.id.rpartition("-")[2])
 
 
-def _group(consumer: Consumer) -> int:
-    """Return the Raft group ID of the consumer's queue, or 0 for direct reply-to, which has no queue."""
-    return getattr(consumer.queue, "group", 0)
-
-
 def _row_count(socket: AmqpSocket, kind: str, queue: str) -> int:
     if kind == "consumers":
         return sum(1 for _ in _consumers(socket, queue))
@@ -170,8 +171,4 @@ def _row_count(socket: AmqpSocket, kind: str, queue: str) -> int:
 
 
 def _consumers(socket: AmqpSocket, queue: str) -> Iterator[Consumer]:
-    for channel in socket.connection.channels.values():
-        for consumer in channel.consumers.values():
-            # ``queue`` is unset while the broker has not accepted the subscription.
-            if hasattr(consumer, "queue") and queue in ("", consumer.queue.name):
-                yield consumer
+    return (consumer for consumer in consumers_of(socket.connection) if queue in ("", consumer.queue.name))

@@ -18,7 +18,7 @@ from brokers.embedded.engine.control.protocol import ControlError, not_found, va
 from brokers.embedded.engine.control.rows import Record, Row
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.channel import Channel
-from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
+from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import ClientConnection
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
@@ -49,7 +49,7 @@ _MAX_PROPERTY_LENGTH = 200
 """Client properties are truncated to this many characters."""
 
 
-class Meter:
+class ConnectionRates:
     """The per-second rates of one connection and of each of its channels and consumers."""
 
     __slots__ = ("at", "parts", "rates")
@@ -94,7 +94,7 @@ class ClientRows(Component):
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         super().__init__(cluster, messaging)
         self._traffic = self._broker.traffic
-        self._meters: WeakKeyDictionary[Connection, Meter] = WeakKeyDictionary()
+        self._meters: WeakKeyDictionary[Connection, ConnectionRates] = WeakKeyDictionary()
         self._last_request_at = 0.0
 
     async def connections(self, query: Query) -> list[rows.Connection]:
@@ -102,7 +102,7 @@ class ClientRows(Component):
         groups = self._matching_groups(query) if query.queue else None
         return [
             connection_row(self._local.me.name, socket, meter)
-            async for socket, meter in self._measured(query)
+            async for socket, meter in self.measure(lambda: self._clients(query))
             if groups is None
             or any(not groups.isdisjoint(flow.queues) for flow in self._traffic.flows_of(socket.connection))
         ]
@@ -110,7 +110,7 @@ class ClientRows(Component):
     async def channels(self, query: Query) -> list[rows.Channel]:
         return [
             channel_row(self._local.me.name, socket, channel, meter)
-            async for socket, meter in self._measured(query)
+            async for socket, meter in self.measure(lambda: self._clients(query))
             for channel in list(socket.connection.channels.values())
         ]
 
@@ -119,17 +119,8 @@ class ClientRows(Component):
         groups = self._matching_groups(query) if query.queue else None
         return [
             self._consumer_row(socket, consumer, meter, active)
-            async for socket, meter in self._measured(query, groups)
-            for consumer in _consumers(socket.connection, groups)
-        ]
-
-    def active(self) -> list[api.ActiveConsumer]:
-        """Return the single active consumers of the queues that this node leads."""
-        return [
-            (replica.group, *active.key)
-            for replica, leader in self._queues.local_leaders()
-            if leader.dispatcher.consumers.is_single_active
-            and (active := leader.dispatcher.consumers.active) is not None
+            async for socket, meter in self.measure(lambda: self._clients(query, groups))
+            for consumer in consumers_of(socket.connection, groups)
         ]
 
     def _matching_groups(self, query: Query) -> frozenset[int]:
@@ -141,10 +132,7 @@ class ClientRows(Component):
             if query.vhost in ("", vhost.name) and query.queue in vhost.queues
         )
 
-    def _measured(self, query: Query, groups: QueueGroups = None) -> AsyncIterator[tuple[AmqpSocket, Meter]]:
-        return self.measure(lambda: self._clients(query, groups))
-
-    async def measure(self, sockets: SocketSelector) -> AsyncIterator[tuple[AmqpSocket, Meter]]:
+    async def measure(self, sockets: SocketSelector) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         """Yield the selected connections with up-to-date rates."""
         interval_s = MIN_SAMPLE_INTERVAL_S
         if self._scheduler.now() - self._last_request_at > SAMPLE_MAX_AGE_S:
@@ -159,19 +147,19 @@ class ClientRows(Component):
 
     async def _sampled(
         self, sockets: SocketSelector, interval_s: float
-    ) -> AsyncIterator[tuple[AmqpSocket, Meter]]:
+    ) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         for visited, socket in enumerate(sockets(), 1):
             meter = self._meters.get(socket.connection)
             now = self._scheduler.now()
             if meter is None:
-                meter = self._meters[socket.connection] = Meter(socket.connection, now)
+                meter = self._meters[socket.connection] = ConnectionRates(socket.connection, now)
             elif now - meter.at >= interval_s:
                 meter.sample(socket.connection, now)
             yield socket, meter
             if not visited % YIELD_AFTER_CONNECTIONS:
                 await asyncio.sleep(0)
 
-    def _clients(self, query: Query, groups: QueueGroups) -> Iterator[AmqpSocket]:
+    def _clients(self, query: Query, groups: QueueGroups = None) -> Iterator[AmqpSocket]:
         for socket in sorted(self._sockets.by_connection.values(), key=lambda socket: socket.connected_at):
             connection = socket.connection
             if (
@@ -181,20 +169,20 @@ class ClientRows(Component):
                 and query.vhost in ("", connection.vhost)
                 and query.user in ("", connection.user)
                 and query.node in ("", self._local.me.name)
-                and (groups is None or any(_consumers(connection, groups)))
+                and (groups is None or any(consumers_of(connection, groups)))
             ):
                 yield socket
 
     def _consumer_row(
-        self, socket: AmqpSocket, consumer: Consumer, meter: Meter, active: ActiveConsumers
+        self, socket: AmqpSocket, consumer: Consumer, meter: ConnectionRates, active: ActiveConsumers
     ) -> rows.Consumer:
         channel = consumer.channel
         connection = channel.connection
-        group = getattr(consumer.queue, "group", 0)
+        group = group_of(consumer)
         info = self._metadata.state.by_group.get(group)
         is_active = active.get(group) in (None, (self._local.me.id, consumer.handle))
         delivered, acked = meter.rates_of((channel.number, consumer.tag), 2)
-        now = self._scheduler.awake()
+        now = self._scheduler.running_time()
         busy = round(max(0.0, now - consumer.busy_since), 1) if consumer.unsettled else None
         settled = consumer.last_settled
         return rows.Consumer(
@@ -219,10 +207,16 @@ class ClientRows(Component):
         )
 
 
-def _consumers(connection: Connection, groups: QueueGroups) -> Iterator[Consumer]:
+def group_of(consumer: Consumer) -> int:
+    """Return the Raft group ID of the consumer's queue, or 0 for direct reply-to, which has no queue."""
+    return getattr(consumer.queue, "group", 0)
+
+
+def consumers_of(connection: Connection, groups: QueueGroups = None) -> Iterator[Consumer]:
     for channel in list(connection.channels.values()):
         for consumer in list(channel.consumers.values()):
-            if groups is None or getattr(consumer.queue, "group", 0) in groups:
+            # ``queue`` is unset while the broker has not accepted the subscription.
+            if hasattr(consumer, "queue") and (groups is None or group_of(consumer) in groups):
                 yield consumer
 
 
@@ -240,7 +234,7 @@ def _common_fields(node_name: str, connection: Connection) -> Row:
     }
 
 
-def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> rows.Connection:
+def connection_row(node_name: str, socket: AmqpSocket, meter: ConnectionRates) -> rows.Connection:
     connection = socket.connection
     client = connection.client_properties
     channels = list(connection.channels.values())
@@ -270,7 +264,7 @@ def connection_row(node_name: str, socket: AmqpSocket, meter: Meter) -> rows.Con
     )
 
 
-def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Meter) -> rows.Channel:
+def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: ConnectionRates) -> rows.Channel:
     published, delivered, acked = meter.rates_of(channel.number, 3)
     return rows.Channel(
         connection=socket.id,
@@ -293,7 +287,7 @@ def channel_row(node_name: str, socket: AmqpSocket, channel: Channel, meter: Met
 
 
 def _state(connection: Connection) -> rows.ConnectionState:
-    if connection.state is not ConnectionState.RUNNING:
+    if not connection.is_running:
         return "closing"
     if connection.alarm:
         return "blocked"
@@ -329,7 +323,7 @@ class ClientsApi(ManagementApi):
         return await self._list_cluster_wide("channels", command)
 
     async def do_list_consumers(self, command: api.ListConsumers) -> Listing[rows.Consumer]:
-        return await self._list_cluster_wide("consumers", command, await self._active())
+        return await self._list_cluster_wide("consumers", command, await self._active_consumers())
 
     async def _list_cluster_wide(
         self,
@@ -371,14 +365,19 @@ class ClientsApi(ManagementApi):
             if (queue_settings := settings(info.group)) is not None
         )
 
-    async def _active(self) -> list[api.ActiveConsumer]:
+    async def _active_consumers(self) -> list[api.ActiveConsumer]:
         if not self._has_single_active_consumer_queue():
             return []
         answers, _ = await self._calls.call_all(api.ActiveConsumersHere())
         return [entry for answer in answers.values() for entry in answer]
 
     async def do_active_consumers_here(self, command: api.ActiveConsumersHere) -> list[api.ActiveConsumer]:
-        return self._rows.active()
+        return [
+            (replica.group, *active.key)
+            for replica, leader in self._queues.local_leaders()
+            if leader.dispatcher.consumers.is_single_active
+            and (active := leader.dispatcher.consumers.active) is not None
+        ]
 
     # -- single connections ---------------------------------------------------------------------------
 
@@ -388,7 +387,7 @@ class ClientsApi(ManagementApi):
         if owner != self._local.me.id:
             return await self._calls.call_node(owner, command)
         query = Query(connection=connection_id)
-        active = _by_group(await self._active())
+        active = _by_group(await self._active_consumers())
         connections = await self._rows.connections(query)
         if not connections:
             raise _connection_not_found(connection_id)

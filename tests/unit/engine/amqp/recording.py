@@ -144,8 +144,8 @@ class RecordingBroker:
     def pin(self, target: Target, header: bytes) -> tuple[Target, int]:
         return target, 0
 
-    def admit_held(self, channel: Channel, route: bytes, header: bytes) -> None:
-        self.calls.append(("admit_held", route))
+    def authorize_tx_publish(self, channel: Channel, route: bytes, header: bytes) -> None:
+        self.calls.append(("authorize_tx_publish", route))
 
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
@@ -179,13 +179,19 @@ class RecordingBroker:
     def cancel(self, consumer: Consumer) -> None:
         self.calls.append(("cancel", consumer.tag))
 
-    def get(self, channel: Channel, method: m.BasicGet, done: Callable[..., None]) -> None:
+    def get(
+        self,
+        channel: Channel,
+        method: m.BasicGet,
+        create_holder: Callable[[], Consumer],
+        done: Callable[..., None],
+    ) -> None:
         self.calls.append(("get", channel.number, method))
         reply = self.replies.get(m.BasicGet)
         if isinstance(reply, AmqpError):
             self._reply_or_hold(lambda: done(reply))
             return
-        holder = Consumer(channel, "", no_ack=method.no_ack, is_get_holder=True)
+        holder = create_holder()
         holder.queue = self.queue(method.queue)
         delivery = self.ready.pop(0) if self.ready else None
         self._reply_or_hold(lambda: done(delivery, len(self.ready), holder))

@@ -103,6 +103,7 @@ class Settlements:
         self._outbox = outbox
         self._gate = gate
         self.acked = 0
+        """The number of messages that consumers have acknowledged or rejected at this leader."""
         self.pending: dict[SettleOutcome, list[Run]] = {}
         self.acks_due = 0
         self._pending_ack_count = 0
@@ -151,7 +152,7 @@ class Settlements:
             elif settled:
                 self._limits.on_rejected(settled)
         if consumer is not None:
-            if not consumer.is_windowed:
+            if not consumer.has_socket_credit:
                 self._dispatcher.grant(consumer, reported_count)
             if consumer.stale_unacked:
                 consumer.stale_unacked = max(
@@ -191,7 +192,7 @@ class Settlements:
                 continue
             first, end = run
             budget -= end - first
-            park = self._limits.parks_returns and reason is ReturnReason.FAILED
+            park = self._limits.defers_requeues and reason is ReturnReason.FAILED
             requeued = self._dispatcher.release([(first, end)], park, seen=reason is not ReturnReason.UNSENT)
             self._recorder.record(event, recipient, requeued)
             self._limits.may_exceed_limit = True
@@ -202,7 +203,7 @@ class Settlements:
                 # As in RabbitMQ, the messages of a closed channel keep their place.
                 if event is MessageEvent.RETURNED and self._limits.requeues_to_back:
                     for run in requeued:
-                        self._dispatcher.bound_for_back.add(*run)
+                        self._dispatcher.pending_requeues_to_back.add(*run)
         return bool(self.pending_returns)
 
     def take_return_entries(self, now: int) -> list[bytes]:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from brokers.embedded.engine.core.amqp.errors import connection_forced
 from brokers.embedded.engine.core.lease import LEASE_S
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.core.amqp.connection import Connection
+    from brokers.embedded.engine.core.client import ClientConnection
     from brokers.embedded.engine.node.layers import ClusterLayer
 
 REFUSE_AFTER_FRACTION = 0.7
@@ -35,7 +36,7 @@ class Isolation:
     node lost, so a node that cannot reach it must close its clients first.
     """
 
-    def __init__(self, cluster: ClusterLayer, connections: Mapping[Connection, str]) -> None:
+    def __init__(self, cluster: ClusterLayer, connections: Collection[ClientConnection]) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
         self._peers = cluster.peers
@@ -43,7 +44,7 @@ class Isolation:
         self._lease = cluster.lease
         self._connections = connections
         self.timeout_s = env.MQ_ISOLATION_TIMEOUT
-        self._majority_heard_at = self._scheduler.awake()
+        self._majority_heard_at = self._scheduler.running_time()
         self.is_isolated = False
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
@@ -56,23 +57,25 @@ class Isolation:
         )
 
     def is_in_contact(self) -> bool:
-        return self._scheduler.awake() - self._majority_heard_at < LEASE_S
+        return self._scheduler.running_time() - self._majority_heard_at < LEASE_S
 
-    def _silence(self, peer: int | None) -> float:
-        return 0.0 if peer == self._local.me.id else self._peers.silence(peer or 0)
+    def _seconds_since_contact(self, peer: int | None) -> float:
+        return 0.0 if peer == self._local.me.id else self._peers.seconds_since_contact(peer or 0)
 
     def should_refuse_requests(self) -> bool:
-        return self._scheduler.awake() - self._majority_heard_at >= self.timeout_s * REFUSE_AFTER_FRACTION
+        return (
+            self._scheduler.running_time() - self._majority_heard_at >= self.timeout_s * REFUSE_AFTER_FRACTION
+        )
 
     def tick(self) -> None:
         """Close client connections while the node is isolated."""
-        now, voters = self._scheduler.awake(), self._lease.voters
-        silences = sorted(map(self._silence, voters))
+        now, voters = self._scheduler.running_time(), self._lease.voters
+        silences = sorted(map(self._seconds_since_contact, voters))
         if not self._local.ready.is_set():
             self._majority_heard_at = now
         elif silences:
             leader = self._replication.multi.leader_of(METADATA_GROUP)
-            silence = max(silences[len(voters) // 2], self._silence(leader))
+            silence = max(silences[len(voters) // 2], self._seconds_since_contact(leader))
             self._majority_heard_at = max(self._majority_heard_at, now - silence)
         is_isolated = now - self._majority_heard_at >= self.timeout_s
         if is_isolated != self.is_isolated:
@@ -83,4 +86,4 @@ class Isolation:
                 _log.warning("%s has reached a majority again and accepts clients", self._local.me.name)
         if is_isolated:
             for connection in list(islice((c for c in self._connections if c.vhost), CLOSE_BATCH_SIZE)):
-                connection.close(self.reason)
+                connection.fail(connection_forced(self.reason))
