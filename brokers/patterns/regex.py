@@ -58,7 +58,8 @@ _ANCHORS: Final[Mapping[str, Callable[[Text], Positions]]] = {
 
 # The repeats are possessive and the parser stops at the first invalid token, so tokenizing takes linear time.
 _ESCAPE: Final = r"\\x[0-9a-fA-F]{2}|\\."
-_MEMBER: Final = rf"\[[:=.]\^?\w*+[:=.]\]|{_ESCAPE}|[^\\]"
+_POSIX_CLASS: Final = r"\[(?::\^?\w*+:|=\w*+=|\.\w*+\.)\]"
+_MEMBER: Final = rf"{_POSIX_CLASS}|{_ESCAPE}|[^\\]"
 _RANGE: Final = re.compile(rf"({_MEMBER})(?:-({_MEMBER}))?", re.DOTALL | re.ASCII)
 _TOKEN: Final = re.compile(
     rf"""(?P<quantifier> (?: [*+?] | \{{ (?=,?\d) (?P<minimum>\d*+) (?:,(?P<maximum>\d*+))? \}} ) \?? )
@@ -67,7 +68,7 @@ _TOKEN: Final = re.compile(
     | (?P<group> \( (?: \?P?<\w++> | (?!\?) ) )
     | (?P<anchor> [$^] | \\[AzZbB] )
     | (?P<literal> (?: (?: [^\\.|()\[{{*+?^$] | \\\W ) (?![*+?{{]) )+ )
-    | (?P<set> \[ \^?+ \]?+ (?> (?: (?!\]) (?:{_MEMBER}) )* ) \] | {_ESCAPE} | [^\\|()\[] )
+    | (?P<set> (?!{_POSIX_CLASS}) \[ \^?+ \]?+ (?> (?: (?!\]) (?:{_MEMBER}) )* ) \] | {_ESCAPE} | [^\\|()\[] )
     | (?P<end> [|)] | \Z )""",
     re.VERBOSE | re.DOTALL | re.ASCII,
 )

@@ -251,13 +251,13 @@ def test_a_queue_that_is_created_in_an_overrun_turn_waits_for_its_policy(
     run: Run, monkeypatch: pytest.MonkeyPatch, durable: bool
 ) -> None:
     async def scenario(broker: Broker) -> None:
-        client, deferred = await broker.connect(), []
+        deferred = []
         await broker.call("set_policy", name="p", pattern="^q", definition={"max-length": 1})
         queues = broker.node.queues
         with monkeypatch.context() as patch:
             overrun(patch)
             patch.setattr(broker.node.broker.slice, "run", lambda action, lane=None: deferred.append(action))
-            declaring = asyncio.create_task(client.call(m.QueueDeclare("q", durable=durable)))
+            declaring = asyncio.create_task(broker.call("declare_queue", name="q", durable=durable))
             await until(lambda: bool(queues.replicas))
         [group] = queues.replicas
         assert (queues.policies_of(group), queues.current_settings(group)) == ((None, None), None)
