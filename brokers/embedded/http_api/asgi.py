@@ -1,37 +1,53 @@
-"""The ASGI application: authenticates a request, reads its body, and runs its handler in a thread."""
+"""The ASGI application: authorizes a request, reads its body, and runs its handler in a thread."""
 
 from __future__ import annotations
 
-import gzip
 import json
 import logging
-import re
+import traceback
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from anyio import CapacityLimiter, to_thread
 from starlette import requests, responses
 from starlette.types import Receive, Scope, Send
 
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.http_api import dispatch
+from brokers.embedded.http_api.budget import (
+    BUSY_REASON,
+    ProcessBudget,
+    Reservation,
+    client_of,
+    compressed_response,
+    run_in_thread,
+    send_response,
+)
 from brokers.embedded.http_api.console.proxy import ConsoleProxy
 from brokers.embedded.http_api.errors import ApiError, bad_request, from_control_error, not_found
-from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.http_api.gateway import Gateway, RequestAbandoned, RequestGateway
 from brokers.embedded.http_api.login_queue import LoginQueue
-from brokers.embedded.http_api.messages import HttpRequest, Request, Response
+from brokers.embedded.http_api.messages import (
+    MAX_ITEM_BYTES,
+    HttpRequest,
+    Request,
+    Response,
+    count_json_values,
+)
 from brokers.environment import DEFAULT_MAX_BODY_BYTES
+from brokers.utils.fair_budget import BudgetExceeded
 
-ON_AUTHENTICATED: Final = "on_authenticated"
-"""The key in the ASGI ``state`` of an optional function that is called when a request has been authenticated."""
-MAX_HANDLER_THREADS: Final = 32
-MIN_GZIP_BYTES: Final = 1024
+BODY_COPIES: Final = 4
+"""A body is held as bytes, as text, as parsed strings and as a control call."""
+JSON_VALUE_BYTES: Final = 100
+"""The approximate memory of a parsed value, without its text."""
+FETCH_BYTES: Final = 32 << 20
+"""Reserved for the response before messages are fetched."""
+MAX_REASON_CHARS: Final = 16 << 10
 CONSOLE_API_PATHS: Final = ("/api/v1/", "/api/docs/")
 """The console's REST API and its documentation. RabbitMQ's API has no such paths."""
-
-_ACCEPTS_GZIP: Final = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
 
 _log = logging.getLogger(__name__)
 
@@ -45,28 +61,34 @@ class ManagementApp:
         path_prefix: str = "",
         max_body_bytes: int = DEFAULT_MAX_BODY_BYTES,
         console: ConsoleProxy | None = None,
+        budget: ProcessBudget | None = None,
     ) -> None:
         self._cluster = cluster
         self._path_prefix = path_prefix
         self._max_body_bytes = max_body_bytes
         self._console = console or ConsoleProxy()
         self._logins = LoginQueue()
-        self._threads = CapacityLimiter(MAX_HANDLER_THREADS)
+        self._budget = budget or ProcessBudget(max_body_bytes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        incoming = requests.Request(scope, receive)
+        incoming, client = requests.Request(scope, receive), client_of(scope)
         http = _read_head(incoming)
         try:
             if self._is_for_console(http.path):
                 await self._console.serve(scope, receive, send, self._path_prefix)
-                return
-            response = await self._respond(http, incoming)
-        except requests.ClientDisconnect:
+            else:
+                with client.cancel_on_disconnect(), ExitStack() as resources:
+                    await send_response(client, await self._respond(http, incoming, resources), send)
             return
-        except ControlError as error:
-            response = self._encode_error(from_control_error(error), http)
-        except ApiError as error:
+        except (requests.ClientDisconnect, RequestAbandoned):
+            return
+        except BudgetExceeded:
+            busy = ApiError(HTTPStatus.TOO_MANY_REQUESTS, "too_many_requests", BUSY_REASON)
+            response = self._encode_error(busy, http)
+        except (ApiError, ControlError) as error:
             response = self._encode_error(error, http)
+            # An error from a thread is part of a cycle, which would keep the body until a garbage collection.
+            traceback.clear_frames(error.__traceback__)
         except Exception:
             _log.exception("%s %.200s failed with an unexpected exception", http.method, http.path)
             reason = "The request failed unexpectedly; see the log of http-api"
@@ -78,7 +100,10 @@ class ManagementApp:
         is_api = path.startswith(("/api/", f"{self._path_prefix}/api/"))
         return not is_api or f"{path}/".startswith(CONSOLE_API_PATHS)
 
-    async def _respond(self, http: HttpRequest, incoming: requests.Request) -> responses.Response:
+    async def _respond(
+        self, http: HttpRequest, incoming: requests.Request, resources: ExitStack
+    ) -> responses.Response:
+        """Return the response. Its share of the budget is held until ``resources`` is closed."""
         if not http.path.startswith(f"{self._path_prefix}/api/"):
             raise not_found()
         http = replace(http, path=http.path.removeprefix(self._path_prefix))
@@ -87,27 +112,32 @@ class ManagementApp:
             return _encode(call, http)
         log_in = partial(dispatch.authenticate, http, self._cluster, call)
         user = await self._logins.run(http.host, call.user, log_in)
-        if on_authenticated := incoming.scope.get("state", {}).get(ON_AUTHENTICATED):
-            on_authenticated()
-        # The server stops reading while the body is not consumed, so only authorized users can occupy memory.
-        request = Request(replace(http, body=await self._read_body(incoming)), user, self._cluster)
-        return await to_thread.run_sync(
-            lambda: _encode(dispatch.run(request, call), http), limiter=self._threads
-        )
+        budget, route, client = self._budget, call.route, client_of(incoming.scope)
+        budget.requests.acquire(user.name)
+        resources.callback(budget.requests.release, user.name)
+        reservation = resources.enter_context(closing(Reservation(budget.buffers, user.name)))
+        client.on_authenticated()
+        if route.body != "none":
+            # The server stops reading while the body is not consumed, so only authorized users can occupy memory.
+            limit = (
+                self._max_body_bytes if route.body == "large" else min(self._max_body_bytes, MAX_ITEM_BYTES)
+            )
+            http = replace(http, body=await _read_body(incoming, limit, reservation))
+        cluster = RequestGateway(self._cluster, client.has_left, dispatch.required_login(user, call))
+        request, is_read = Request(http, user, cluster), route.method == "GET"
+        threads = budget.reads if is_read and not route.is_health_check else budget.commands
+        async with (budget.fetches if route.fetches_messages else threads).slot(user.name):
+            if route.fetches_messages:
+                reservation.resize(FETCH_BYTES)
+            response = await run_in_thread(client, lambda: _encode(dispatch.run(request, call), http))
+            # The response to a change must be sent: it can contain messages that have been acknowledged.
+            reservation.resize(len(response.body), can_refuse=is_read)
+        return response
 
-    async def _read_body(self, request: requests.Request) -> bytes:
-        too_large = bad_request(f"Exceeded HTTP request body size limit of {self._max_body_bytes} bytes")
-        if int(request.headers.get("content-length", 0)) > self._max_body_bytes:
-            raise too_large
-        body = bytearray()
-        async for chunk in request.stream():
-            body += chunk
-            if len(body) > self._max_body_bytes:
-                raise too_large
-        return bytes(body)
-
-    def _encode_error(self, error: ApiError, http: HttpRequest) -> responses.Response:
-        document = {"error": error.error, "reason": error.reason}
+    def _encode_error(self, error: ApiError | ControlError, http: HttpRequest) -> responses.Response:
+        if isinstance(error, ControlError):
+            error = from_control_error(error)
+        document = {"error": error.error, "reason": error.reason[:MAX_REASON_CHARS]}
         is_health_check = http.path.startswith(f"{self._path_prefix}/api/health/")
         if is_health_check and error.status == HTTPStatus.SERVICE_UNAVAILABLE:
             document["status"] = "failed"
@@ -122,14 +152,28 @@ def _read_head(request: requests.Request) -> HttpRequest:
     )
 
 
+async def _read_body(request: requests.Request, max_bytes: int, reservation: Reservation) -> bytes:
+    """Read the body, and reserve the memory for parsing it. Raises ``ApiError`` 400 or ``BudgetExceeded``."""
+    body, values = bytearray(), 0
+    declared_bytes = int(request.headers.get("content-length", 0))
+
+    def reserve(size: int) -> None:
+        if size > max_bytes:
+            raise bad_request(f"Exceeded HTTP request body size limit of {max_bytes} bytes")
+        reservation.resize(size * BODY_COPIES + values * JSON_VALUE_BYTES)
+
+    reserve(declared_bytes)
+    async for chunk in request.stream():
+        values += count_json_values(chunk)
+        reserve(max(declared_bytes, len(body) + len(chunk)))
+        body += chunk
+    return bytes(body)
+
+
 def _encode(response: Response, request: HttpRequest) -> responses.Response:
     headers = {"cache-control": "no-cache", "x-content-type-options": "nosniff", **response.headers}
     if response.document is None or response.status == HTTPStatus.NO_CONTENT:
         return responses.Response(None, response.status, headers)
     body = json.dumps(response.document, separators=(",", ":")).encode()
-    headers["vary"] = "accept-encoding"
-    if len(body) >= MIN_GZIP_BYTES and _ACCEPTS_GZIP.search(request.headers.get("accept-encoding", "")):
-        # The fastest level leaves the most CPU time to the nodes, and listings are very repetitive.
-        body = gzip.compress(body, compresslevel=1)
-        headers["content-encoding"] = "gzip"
-    return responses.Response(body, response.status, headers, "application/json")
+    headers["content-type"] = "application/json"
+    return compressed_response(body, response.status, headers, request.headers)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64decode
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final
@@ -14,6 +15,7 @@ from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
 from brokers.embedded.http_api.resources import ROUTES
 from brokers.embedded.http_api.routing import Route, find_routes, split_path
+from brokers.environment import env
 
 _CHALLENGE: Final = {"www-authenticate": 'Basic realm="RabbitMQ Management"'}
 _METHOD_ORDER: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")
@@ -34,6 +36,11 @@ class Call:
     user: str
     password: str = field(repr=False)
 
+    @property
+    def works_without_quorum(self) -> bool:
+        """True for the health checks of a node. A liveness probe must not restart the survivor of an outage."""
+        return self.route.is_health_check and "vhost" not in self.variables
+
 
 def resolve(http: HttpRequest) -> Call | Response:
     """Route a request below ``/api/``. Return the response if it needs no node. Raises ``ApiError`` 404."""
@@ -49,21 +56,34 @@ def resolve(http: HttpRequest) -> Call | Response:
     route, variables = by_method[http.method]
     if route.tag == "anonymous":
         return route.handler(**variables)
+    # A browser adds cached Basic credentials to a form that another site submits, such as a definitions upload.
+    # No GET changes anything, and the other site cannot read its response.
+    if route.method != "GET" and _is_cross_origin(http.headers):
+        raise not_authorized("Changes requested by a page of another origin are refused")
     authorization = http.headers.get("authorization", "")
     if authorization.lower().startswith("bearer "):
         raise _login_refused()
     credentials = _parse_authorization(authorization)
     if credentials is None:
         return Response(status=HTTPStatus.UNAUTHORIZED, headers=_CHALLENGE)
-    # A browser adds cached Basic credentials to a form that another site submits, such as a definitions upload.
-    if route.method != "GET" and http.headers.get("sec-fetch-site") in ("cross-site", "same-site"):
-        raise not_authorized("Changes requested by a page of another origin are refused")
     return Call(route, variables, *credentials)
 
 
+def _is_cross_origin(headers: Mapping[str, str]) -> bool:
+    """Return whether a browser sent the request for a page of another origin, or of a hidden one (``null``)."""
+    if site := headers.get("sec-fetch-site"):  # Browsers send it only over HTTPS and to localhost.
+        return site not in ("same-origin", "none")
+    if (url := headers.get("origin", headers.get("referer"))) is None:
+        return False
+    scheme, _, rest = url.lower().partition("://")
+    host = rest.partition("/")[0]
+    # A page cannot add X-Forwarded-Host without a CORS preflight, which this server never approves.
+    own_hosts = (headers.get(name, "").partition(",")[0].lower() for name in ("host", "x-forwarded-host"))
+    return not host or (host not in own_hosts and f"{scheme}://{host}" not in env.MQ_TRUSTED_ORIGINS)
+
+
 def run(request: Request, call: Call) -> Response:
-    """Check access to the virtual host, and run the handler. Blocks. Raises ``ApiError`` or ``ControlError``."""
-    _authorize_vhost(request, call.route, call.variables.get("vhost"))
+    """Run the handler. Blocks. Raises ``ApiError`` or ``ControlError``."""
     return call.route.handler(request, **call.variables)
 
 
@@ -80,20 +100,34 @@ def _parse_authorization(header: str) -> tuple[str, str] | None:
 
 
 def authenticate(http: HttpRequest, cluster: Gateway, call: Call) -> User:
-    """Verify the credentials and the route's tag. Blocks. Raises ``ApiError`` 401 or ``ControlError``."""
+    """Verify the credentials, the tag and the virtual host. Blocks. Raises ``ApiError`` or ``ControlError``."""
     try:
         account = cluster.call(
-            api.Authenticate(user=call.user, password=call.password, host=http.host, port=http.port)
+            api.Authenticate(call.user, call.password, http.host, http.port, call.works_without_quorum)
         )
     except ControlError as error:
         if error.code == ACCESS_REFUSED:
             raise _login_refused() from None
         raise
-    user = User(call.user, tuple(account["tags"]), frozenset(account["vhosts"]))
+    user = User(call.user, tuple(account["tags"]), frozenset(account["vhosts"]), account["fingerprint"])
     for tag in ("management", call.route.tag):
         if not user.has_tag(tag):
             raise not_authorized(_MISSING_TAG_REASONS[tag])
+    if call.works_without_quorum and not account["is_current"]:
+        return User(
+            call.user, ("management",), frozenset()
+        )  # The user may have been deleted, so it sees no names.
+    _authorize_vhost(Request(http, user, cluster), call.route, call.variables.get("vhost"))
     return user
+
+
+def required_login(user: User, call: Call) -> api.RequiredLogin | None:
+    """Return the facts about ``user`` on which the authorization of ``call`` depends."""
+    if call.works_without_quorum:
+        return None
+    vhost = call.variables.get("vhost")
+    vhosts = [] if user.has_tag("administrator") else [name for name in user.vhosts if vhost in (None, name)]
+    return api.RequiredLogin(user.name, user.fingerprint, user.tags, vhosts)
 
 
 def _authorize_vhost(request: Request, route: Route, vhost: str | None) -> None:

@@ -10,8 +10,12 @@ from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.overview_rows import Listener
 from brokers.embedded.http_api.cluster_cache import ClusterCache, LengthHistory
 
-CALL_TIMEOUT_S: Final = 25.0
-"""Longer than a node's own timeouts, so that the caller receives the node's error."""
+CALL_TIMEOUT_S: Final = 28.0
+"""Longer than a node's own timeouts, including its login check, so that the caller receives the node's error."""
+
+
+class RequestAbandoned(Exception):
+    """The client has disconnected, so its request needs no response."""
 
 
 class Gateway:
@@ -46,3 +50,31 @@ class Gateway:
     def close(self) -> None:
         """Stop following the node's changes."""
         self._cache.close()
+
+
+class RequestGateway(Gateway):
+    """The view of ``shared`` for one request. The node checks ``login`` before it executes each command.
+
+    Calls raise ``RequestAbandoned`` once the client ``has_left``, unless that would leave a change incomplete.
+    """
+
+    def __init__(
+        self, shared: Gateway, has_left: Callable[[], bool], login: api.RequiredLogin | None = None
+    ) -> None:
+        self.node, self.listeners, self._cache = shared.node, shared.listeners, shared._cache
+        self._shared = shared
+        self._has_left = has_left
+        self._login = login
+        self._is_changing = False
+
+    def call(self, command: api.Command[api.Result]) -> api.Result:
+        self._check_client()
+        self._is_changing |= command.actor is not None
+        command.required_login = self._login
+        result = self._shared.call(command)
+        self._check_client()
+        return result
+
+    def _check_client(self) -> None:
+        if not self._is_changing and self._has_left():
+            raise RequestAbandoned

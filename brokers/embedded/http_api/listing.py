@@ -14,6 +14,8 @@ from brokers.embedded.http_api.errors import ApiError, bad_request
 from brokers.embedded.http_api.messages import Request, Response
 
 Document = Mapping[str, Any]
+_Columns = dict[str | None, "_Columns"]
+"""A tree of field names. The key None selects the whole value."""
 Item = TypeVar("Item", bound=Document)
 
 DEFAULT_PAGE_SIZE: Final = 100
@@ -111,28 +113,31 @@ def filter_by_pattern(items: Sequence[Item], pattern: str, invalid_reason: str =
         ) from None
 
 
-def _columns(request: Request) -> list[list[str]]:
-    return [column.split(".") for column in request.query.get("columns", "").split(",") if column]
+def _columns(request: Request) -> _Columns:
+    tree: _Columns = {}
+    for column in filter(None, request.query.get("columns", "").split(",")):
+        branch = tree
+        for key in (*column.split("."), None):
+            branch = branch.setdefault(key, {})
+    return tree
 
 
-def _select_columns(value: Any, columns: Sequence[Sequence[str]]) -> Any:
-    """Keep only the fields at the given paths. No paths, or an empty path, selects the whole value."""
-    if not columns or not all(columns):
+def _select_columns(value: Any, columns: _Columns) -> Any:
+    """Keep only the given fields, if any. The work depends on the size of ``value``, not on that of ``columns``."""
+    if not columns or None in columns:
         return value
     if isinstance(value, list):
         return [_select_columns(item, columns) for item in value]
     if not isinstance(value, Mapping):
         return value
-    return {
-        key: _select_columns(value[key], [column[1:] for column in columns if column[0] == key])
-        for key in dict.fromkeys(column[0] for column in columns)
-        if key in value
-    }
+    return {key: _select_columns(item, columns[key]) for key, item in value.items() if key in columns}
 
 
 def _lookup(value: Any, path: Sequence[str]) -> object:
     for key in path:
-        value = value.get(key) if isinstance(value, Mapping) else None
+        if not isinstance(value, Mapping):
+            return None
+        value = value.get(key)
     return value
 
 

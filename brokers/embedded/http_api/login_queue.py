@@ -25,7 +25,7 @@ MAX_THREADS_PER_CLIENT: Final = 4
 MAX_THREADS_PER_SOURCE: Final = 8
 """For the unknown clients of one address."""
 MAX_WAITING: Final = 1024
-"""For known clients, and as many again for unknown clients. A request keeps waiting after its client has left."""
+"""For known clients, and as many again for unknown clients."""
 MAX_WAITING_PER_CLIENT: Final = 256
 
 _Client = tuple[str, str | None]

@@ -19,6 +19,10 @@ Model = TypeVar("Model", bound=BaseModel)
 
 MAX_ITEM_BYTES: Final = 512 << 10
 """The size limit of a body that describes one resource. A node decodes and replicates it in one step."""
+MAX_JSON_VALUES: Final = MAX_ITEM_BYTES // 2
+"""Parsing ``[{},{},...]`` needs 25 times its size, so a size limit alone does not limit the memory enough."""
+MAX_REPORTED_ERRORS: Final = 100
+_SCAN_BYTES: Final = 64 << 10
 
 _TAG_GRANTS: Final = {
     "administrator": {"administrator", "monitoring", "policymaker", "management"},
@@ -36,6 +40,7 @@ class User:
     name: str
     tags: tuple[str, ...]
     vhosts: frozenset[str]
+    fingerprint: str = ""
 
     def has_tag(self, tag: str) -> bool:
         """Return whether the user has ``tag`` or a tag that includes it."""
@@ -80,11 +85,14 @@ class Request:
         """Return whether the query parameter ``name`` is ``true``."""
         return self.query.get(name) == "true"
 
-    def json(self) -> dict[str, Any]:
+    def json(self, max_values: int = MAX_JSON_VALUES) -> dict[str, Any]:
         """Return the body as a JSON object. An empty body is an empty object. Raises ``ApiError`` 400."""
         body = self.http.body.strip() or b"{}"
+        if count_json_values(body) > max_values and _count_outside_strings(body) > max_values:
+            raise bad_request(f"The body has too many JSON values; use at most {max_values}")
         try:
-            document = json.loads(body, parse_float=_parse_finite, parse_constant=_parse_finite)
+            text = body.decode("utf-8-sig", "surrogatepass")  # The count would be wrong for UTF-16.
+            document = json.loads(text, parse_float=_parse_finite, parse_constant=_parse_finite)
         except (ValueError, RecursionError):
             raise bad_request("not_json") from None
         if not isinstance(document, dict):
@@ -98,6 +106,8 @@ class Request:
         try:
             return model.model_validate(self.json())
         except ValidationError as error:
+            if error.error_count() > MAX_REPORTED_ERRORS:
+                raise bad_request(f"The body has {error.error_count()} invalid values") from None
             if missing := [item["loc"][-1] for item in error.errors() if item["type"] == "missing"]:
                 raise bad_request(f"[{','.join(f'{{key_missing,{key}}}' for key in missing)}]") from None
             problems = (f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors())
@@ -143,6 +153,21 @@ NO_CONTENT: Final = Response(status=HTTPStatus.NO_CONTENT)
 def created_or_updated(is_created: bool) -> Response:
     """Return the response to a successful PUT: 201 for a new resource, otherwise 204."""
     return Response(status=HTTPStatus.CREATED) if is_created else NO_CONTENT
+
+
+def count_json_values(data: bytes) -> int:
+    """Return an upper bound for the number of array items and object members in a part of a JSON text."""
+    return len(data) - len(data.translate(None, b",[{"))
+
+
+def _count_outside_strings(body: bytes) -> int:
+    unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    values = quotes = 0
+    for start in range(0, len(unescaped), _SCAN_BYTES):
+        parts = unescaped[start : start + _SCAN_BYTES].split(b'"')
+        values += count_json_values(b"".join(parts[quotes % 2 :: 2]))
+        quotes += len(parts) - 1
+    return values
 
 
 def _parse_finite(text: str) -> float:

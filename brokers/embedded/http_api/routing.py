@@ -18,6 +18,8 @@ Tag = Literal["anonymous", "management", "policymaker", "monitoring", "administr
 VHostAccess = Literal["permitted", "monitored", "any"]
 """Access to the ``{vhost}`` of a path: administrators and users with a permission entry for it; also users
 with the monitoring tag; or every user with the route's tag."""
+Body = Literal["none", "item", "large"]
+"""The request body: it is not read; it has at most ``MAX_ITEM_BYTES``; or it has the configured maximum size."""
 
 Handler = Callable[..., Response]
 """Takes the ``Request``, and the path's variables as keyword arguments."""
@@ -31,6 +33,12 @@ class Route:
     tag: Tag
     vhost_access: VHostAccess
     handler: Handler
+    body: Body
+    fetches_messages: bool
+
+    @property
+    def is_health_check(self) -> bool:
+        return self.segments[0] in ("health", "healthchecks")
 
     def match(self, segments: Sequence[str]) -> dict[str, str] | None:
         """Return the path's variables, or None if the path does not match."""
@@ -55,12 +63,22 @@ class Routes:
         return iter(self._routes)
 
     def add(
-        self, method: str, path: str, tag: Tag = "management", vhost_access: VHostAccess = "permitted"
+        self,
+        method: str,
+        path: str,
+        tag: Tag = "management",
+        vhost_access: VHostAccess = "permitted",
+        *,
+        body: Body | None = None,
+        fetches_messages: bool = False,
     ) -> Callable[[H], H]:
-        """Return a decorator that registers a handler for users with ``tag``."""
+        """Return a decorator that registers a handler for users with ``tag``. PUT and POST imply a body."""
+        body = body or ("item" if method in ("PUT", "POST") else "none")
 
         def register(handler: H) -> H:
-            self._routes.append(Route(method, tuple(path.split("/")), tag, vhost_access, handler))
+            self._routes.append(
+                Route(method, tuple(path.split("/")), tag, vhost_access, handler, body, fetches_messages)
+            )
             return handler
 
         return register

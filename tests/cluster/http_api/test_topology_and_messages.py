@@ -160,7 +160,8 @@ def test_only_administrators_see_virtual_hosts_without_permissions(
     assert api.get("exchanges").json() == api.get("bindings").json() == []
     assert api.get("exchanges/%2F").status_code == 401
     add_user(cluster, None, "administrator")
-    assert len(api.get("bindings/%2F").json()) == 1
+    for path in ("bindings", "bindings/%2F", "queues", "queues/detailed", "queues/%2F"):
+        assert len(api.get(path).json()) == 1, path
     assert api.delete(QUEUE).status_code == publish(api).status_code == 401
 
 

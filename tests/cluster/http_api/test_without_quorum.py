@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
+from brokers.adapters.embedded import logins
 from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 
@@ -22,7 +25,7 @@ FAILING_CHECKS = (
 READS = ("overview", "nodes", "queues", "queues/%2F/orders", "exchanges", "users", "vhosts", "definitions")
 
 
-def test_changes_and_health_checks_fail_while_reads_succeed(make_cluster: Callable[..., Cluster]) -> None:
+def test_only_health_checks_are_answered(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(3).start()
     with management_api(cluster) as api, ThreadPoolExecutor(len(CHANGES)) as pool:
         assert api.put("queues/%2F/orders", json={"durable": True}).status_code == 201
@@ -33,10 +36,13 @@ def test_changes_and_health_checks_fail_while_reads_succeed(make_cluster: Callab
             "the health checks to fail",
         )
         changes = [pool.submit(api.put, path, json=body) for path, body in CHANGES.items()]
-        assert {path: api.get(path).status_code for path in READS} == dict.fromkeys(READS, 200)
-        for change in changes:
-            response = change.result()
+        for request in [*changes, *(pool.submit(api.get, path) for path in READS)]:
+            response = request.result()
             assert response.status_code == 503
-            # The node gives this reason once it is isolated, before any request timeout expires.
             assert "cannot reach a majority" in response.json()["reason"]
-        assert {path: api.get(path).status_code for path in CHANGES} == dict.fromkeys(CHANGES, 404)
+        assert [vhost["name"] for vhost in cluster.control.call("list_vhosts")] == ["/"]
+        assert api.get("health/checks/local-alarms").status_code == 200
+        assert api.get("health/checks/local-alarms", auth=("guest", "wrong")).status_code == 401
+        assert api.get("health/checks/virtual-hosts").json()["virtual-hosts"] == []
+        with pytest.raises(logins.BrokerUnavailable):
+            logins.authenticate(cluster.config.home, "guest", "guest", "127.0.0.1")

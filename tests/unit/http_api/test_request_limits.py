@@ -6,13 +6,13 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
 from uvicorn.server import ServerState
 
-from brokers.embedded.engine.control.api import Authenticate
 from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.engine.control.protocol import access_refused
 from brokers.embedded.http_api import dispatch, login_queue
@@ -27,21 +27,22 @@ from tests.timeouts import WAIT_TIMEOUT_S
 GUEST = ("guest", "guest")
 
 
-class StubNode:
+class StubNode(Gateway):
     """Accepts guest, and delays every other login until ``throttle_ended`` is set."""
 
     def __init__(self) -> None:
+        super().__init__(Mock(), "node1")
         self.throttle_ended = threading.Event()
 
-    def call(self, command: Authenticate) -> Any:
+    def call(self, command: Any) -> Any:
         if command.user == "guest":
-            return {"tags": ["administrator"], "vhosts": ["/"]}
+            return {"tags": ["administrator"], "vhosts": ["/"], "fingerprint": ""}
         assert self.throttle_ended.wait(WAIT_TIMEOUT_S)
         raise access_refused("refused")
 
 
 def client_of(node: StubNode, host: str = "127.0.0.1", **options: Any) -> httpx.AsyncClient:
-    app = ManagementApp(cast(Gateway, node), **options)
+    app = ManagementApp(node, **options)
     return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(host, 1)), base_url="http://mq:15672")
 
 
@@ -73,12 +74,36 @@ def test_body_is_read_only_after_authentication_and_is_limited() -> None:
     async def scenario() -> None:
         client = client_of(node := StubNode(), max_body_bytes=250)
         node.throttle_ended.set()
-        refused = await client.request("GET", "/api/whoami", content=endless_body(), auth=("eve", "x"))
+        refused = await client.put("/api/users/ada", content=endless_body(), auth=("eve", "x"))
         assert (refused.status_code, chunks_read) == (401, 0)
-        too_large = await client.request("GET", "/api/whoami", content=endless_body(), auth=GUEST)
+        too_large = await client.put("/api/users/ada", content=endless_body(), auth=GUEST)
         assert (too_large.status_code, chunks_read) == (400, 3)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 200),
+        ({"origin": "http://mq:15672"}, 200),
+        ({"referer": "http://mq:15672/page"}, 200),
+        ({"origin": "http://public", "x-forwarded-host": "public"}, 200),
+        ({"origin": "https://public", "sec-fetch-site": "same-origin"}, 200),
+        ({"origin": "http://trusted"}, 200),
+        ({"origin": "http://mq:8080"}, 401),
+        ({"origin": "null", "referer": "http://mq:15672/"}, 401),
+        ({"referer": "http://other/http://mq:15672"}, 401),
+        ({"sec-fetch-site": "same-site"}, 401),
+    ],
+)
+def test_other_origins_cannot_change_anything(
+    monkeypatch: pytest.MonkeyPatch, headers: dict[str, str], status: int
+) -> None:
+    monkeypatch.setenv("MQ_TRUSTED_ORIGINS", "http://trusted")
+    monkeypatch.setattr(dispatch, "run", lambda request, call: Response())
+    response = asyncio.run(client_of(StubNode()).post("/api/definitions", auth=GUEST, headers=headers))
+    assert response.status_code == status
 
 
 def test_unexpected_exception_is_logged_and_not_disclosed(
@@ -109,7 +134,7 @@ def test_client_that_does_not_finish_its_headers_is_disconnected(monkeypatch: py
 
     async def scenario() -> None:
         config, limiter = (
-            connection.server_config(ManagementApp(cast(Gateway, StubNode()))),
+            connection.server_config(ManagementApp(StubNode())),
             ConnectionLimiter("HTTP", 2, 2),
         )
         server = await limiter.listen(
@@ -127,7 +152,7 @@ def test_client_that_does_not_finish_its_headers_is_disconnected(monkeypatch: py
 
 def count_matches(pattern: str, name: str) -> int:
     http = HttpRequest("GET", "/api/queues", {"page": "1", "name": pattern, "use_regex": "true"})
-    request = Request(http, User("guest", (), frozenset()), cast(Gateway, StubNode()))
+    request = Request(http, User("guest", (), frozenset()), StubNode())
     page: Any = list_response(request, [{"name": name}] * 20, is_paginated=True).document
     return int(page["filtered_count"])
 

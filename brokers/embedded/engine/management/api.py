@@ -9,11 +9,12 @@ from collections.abc import Awaitable, Callable
 
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control import api, protocol
-from brokers.embedded.engine.control.protocol import ControlError, conflict, not_found
+from brokers.embedded.engine.control.protocol import ControlError, Params, conflict, not_found, validate
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.raft.types import ChangeRefused
 from brokers.embedded.engine.management.api_changes import RecordedCalls
+from brokers.embedded.engine.management.authentication import AuthenticationApi
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
@@ -55,13 +56,20 @@ class NodeApi(ManagementApi):
         self._machines = machines
         self._draining = draining
         self.view = view
-        self.call = RecordedCalls(self._metadata, self._calls, self._broker.activity).call
+        self._recorded_calls = RecordedCalls(self._metadata, self._calls, self._broker.activity)
+        self._authentication = AuthenticationApi(cluster, messaging)
         self.watch = view.watch
         self._nodes = nodes
         self._scrub = scrub
         self._surplus = surplus
         self._shutdown = shutdown
         self._traffic = traffic
+
+    async def call(self, method: str, params: Params) -> object:
+        """Execute the call of a control client, after checking the user on whose behalf it was made."""
+        if (login := params.get("required_login")) is not None:
+            await self._authentication.check_login(validate(login, api.RequiredLogin, "required_login"))
+        return await self._recorded_calls.call(method, params)
 
     async def run(self) -> None:
         """Refresh the node and queue statistics and run the periodic maintenance checks until canceled."""

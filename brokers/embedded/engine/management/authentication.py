@@ -6,16 +6,19 @@ import asyncio
 import hashlib
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import access_refused, as_bad_params, unavailable
+from brokers.embedded.engine.control.protocol import ControlError, access_refused, as_bad_params, unavailable
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.listeners import addresses
 from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.errors import AmqpError
+
+LEASE_TIMEOUT_S: Final = 3.0
+"""How long a login waits for a majority, so that a short pause of a node fails no request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,8 @@ class _HttpClient:
 class AuthenticationApi(ManagementApi):
     async def do_authenticate(self, command: api.Authenticate) -> api.Login:
         self._require_ready()
+        if not command.allows_outdated:
+            await self._await_current_users()
         name, host = command.user, command.host
         with as_bad_params():
             is_loopback = ip_address(host.partition("%")[0]).is_loopback
@@ -41,7 +46,34 @@ class AuthenticationApi(ManagementApi):
         )
         if await outcome is not None or (login := self._describe(name)) is None:
             raise access_refused("the login was refused; see the node's log")
+        if not command.allows_outdated:  # The throttle can delay the outcome for longer than a lease lasts.
+            await self.check_login(
+                api.RequiredLogin(name, login["fingerprint"], login["tags"], login["vhosts"])
+            )
         return login
+
+    async def check_login(self, required: api.RequiredLogin) -> None:
+        """Raise ControlError ``access-refused`` if the login was revoked, or ``unavailable`` if that is unknown."""
+        await self._await_current_users()
+        login = self._describe(required.user)
+        if (
+            login is None
+            or login["fingerprint"] != required.fingerprint
+            or not set(required.tags).issubset(login["tags"])
+            or any(vhost in self._state.vhosts for vhost in set(required.vhosts).difference(login["vhosts"]))
+        ):
+            raise access_refused("the user's password, tags or permissions were revoked during the request")
+
+    async def _await_current_users(self) -> None:
+        if self._lease.is_current():
+            return
+        try:
+            async with asyncio.timeout(LEASE_TIMEOUT_S):
+                await self._committer.await_current_metadata()
+        except (ControlError, TimeoutError) as error:
+            raise unavailable(
+                f"{self._local.me.name} cannot reach a majority, so its users may be outdated; try another node"
+            ) from error
 
     async def do_describe_login(self, command: api.DescribeLogin) -> api.Login | None:
         self._require_ready()
@@ -66,6 +98,7 @@ class AuthenticationApi(ManagementApi):
             "tags": user.tags,
             "vhosts": list(self._state.permissions.get(name, {})),
             "fingerprint": hashlib.sha256(credentials.encode()).hexdigest(),
+            "is_current": self._lease.is_current(),
         }
 
     def _require_ready(self) -> None:

@@ -21,7 +21,7 @@ from brokers.embedded.engine.control.definitions import (
 )
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.listing import Document
-from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response
+from brokers.embedded.http_api.messages import MAX_JSON_VALUES, NO_CONTENT, Request, Response
 from brokers.embedded.http_api.resources.parameters import global_parameters
 from brokers.embedded.http_api.resources.vhosts import find_vhost, grant_all_permissions, vhost_metadata
 from brokers.embedded.http_api.routing import Routes
@@ -30,6 +30,9 @@ routes = Routes()
 
 IMPORT_BATCH_SIZE: Final = 100
 """Items per control call. The node commits them one by one, and must finish before the call times out."""
+MIN_BYTES_PER_VALUE: Final = 8
+"""Large definitions have more bytes than this for each JSON value and for each line."""
+MAX_FORM_FIELDS: Final = 100
 MAX_REPORTED_ITEMS: Final = 20
 VHOST_SECTIONS: Final = ("parameters", "policies", "exchanges", "queues", "bindings")
 """The sections of the definitions of a single virtual host, in dependency order."""
@@ -94,8 +97,8 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
     )
 
 
-@routes.add("POST", "definitions", "administrator")
-@routes.add("POST", "all-configuration", "administrator")
+@routes.add("POST", "definitions", "administrator", body="large")
+@routes.add("POST", "all-configuration", "administrator", body="large")
 def import_definitions(request: Request) -> Response:
     """Import definitions from a JSON body, or from the field `file` of a multipart form."""
     sections = _read_sections(request, SECTIONS)
@@ -107,10 +110,13 @@ def import_definitions(request: Request) -> Response:
     for row in request.cluster.call(api.ListVhosts()):
         if row.name in imported - existing:
             grant_all_permissions(request, row.name)
-    return _import_response(failures + _import(request, sections))
+    # The importing user comes last, because a new password or tag ends the authority of this request.
+    own_user = [item for item in sections["users"] if item.get("name") == request.user.name]
+    sections["users"] = [item for item in sections["users"] if item.get("name") != request.user.name]
+    return _import_response(failures + _import(request, sections) + _import(request, {"users": own_user}))
 
 
-@routes.add("POST", "definitions/{vhost}", "administrator")
+@routes.add("POST", "definitions/{vhost}", "administrator", body="large")
 def import_vhost_definitions(request: Request, vhost: str) -> Response:
     """Import parameters, policies, exchanges, queues and bindings into one virtual host."""
     sections = {
@@ -136,7 +142,7 @@ def _read_sections(request: Request, names: Iterable[str]) -> dict[str, list[Doc
         request = replace(
             request, http=replace(request.http, body=_uploaded_file(content_type, request.http.body))
         )
-    document = request.json()
+    document = request.json(_max_values(request.http.body))
     sections: dict[str, Any] = {name: document.get(name) or [] for name in names}
     for name, items in sections.items():
         if not is_section(items):
@@ -144,7 +150,14 @@ def _read_sections(request: Request, names: Iterable[str]) -> dict[str, list[Doc
     return sections
 
 
+def _max_values(body: bytes) -> int:
+    return max(MAX_JSON_VALUES, len(body) // MIN_BYTES_PER_VALUE)
+
+
 def _uploaded_file(content_type: str, body: bytes) -> bytes:
+    for newline in (b"\r", b"\n"):
+        if body.count(newline + b"--") > MAX_FORM_FIELDS or body.count(newline) > _max_values(body):
+            raise bad_request("The form has too many fields or lines; send the definitions as a JSON body")
     form = message_from_bytes(f"Content-Type: {content_type}\r\n\r\n".encode() + body, policy=policy.HTTP)
     for part in form.walk():
         is_file = part.get_param("name", header="content-disposition") == "file"

@@ -105,7 +105,7 @@ def delete_exchange(request: Request, vhost: str, name: str) -> Response:
     return NO_CONTENT
 
 
-@routes.add("POST", "exchanges/{vhost}/{name}/publish")
+@routes.add("POST", "exchanges/{vhost}/{name}/publish", body="large")
 def publish_message(request: Request, vhost: str, name: str) -> Response:
     """Publish a message, and report whether it was routed."""
     name = exchange_name(name)

@@ -48,7 +48,7 @@ def list_feature_flags(request: Request) -> Response:
     return list_response(request, flags)
 
 
-@routes.add("PUT", "feature-flags/{name}/enable", "administrator")
+@routes.add("PUT", "feature-flags/{name}/enable", "administrator", body="none")
 def enable_feature_flag(request: Request, name: str) -> Response:
     """Succeed if the feature flag is listed, because it is then already enabled."""
     if name not in FEATURE_FLAGS:
@@ -89,7 +89,7 @@ def list_plugin_resources(request: Request, **_variables: str) -> Response:
     return list_response(request, (), is_paginated=True)
 
 
-@routes.add("PUT", "stream/super-streams/{vhost}/{name}")
+@routes.add("PUT", "stream/super-streams/{vhost}/{name}", body="none")
 def refuse_super_stream(request: Request, vhost: str, name: str) -> Response:
     """Refuse the request: the broker does not support the stream protocol."""
     raise bad_request(
@@ -98,7 +98,7 @@ def refuse_super_stream(request: Request, vhost: str, name: str) -> Response:
     )
 
 
-@routes.add("PUT", "traces/{vhost}/{name}", "administrator")
+@routes.add("PUT", "traces/{vhost}/{name}", "administrator", body="none")
 def refuse_trace(request: Request, vhost: str, name: str) -> Response:
     """Refuse the request: the broker does not write trace files."""
     raise bad_request(

@@ -86,7 +86,7 @@ def run_queue_action(request: Request, vhost: str, name: str) -> Response:
     raise bad_request(f"unknown action {action!r}; replicas synchronize automatically")
 
 
-@routes.add("POST", "queues/{vhost}/{name}/get")
+@routes.add("POST", "queues/{vhost}/{name}/get", fetches_messages=True)
 def get_messages(request: Request, vhost: str, name: str) -> Response:
     """Fetch messages, and acknowledge, requeue or reject them."""
     _require_queue(request, vhost, name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 from brokers.embedded.engine.control import api
@@ -24,15 +24,15 @@ _NO_POLICIES: Final[dict[str, Any]] = {"policy": None, "operator_policy": None}
 @routes.add("GET", "queues")
 @routes.add("GET", "queues/{vhost}")
 def list_queues(request: Request, vhost: str | None = None) -> Response:
-    """List queues. As in RabbitMQ, the monitoring tag does not extend this beyond the user's virtual hosts."""
-    documents = _documents(request, request.user.vhosts if vhost is None else {vhost})
+    """List queues. As in RabbitMQ, only administrators see virtual hosts in which they have no permissions."""
+    documents = _documents(request, vhost)
     return list_response(request, documents, is_paginated=True)
 
 
 @routes.add("GET", "queues/detailed")
 def list_detailed_queues(request: Request) -> Response:
     """List queues, with `policy` and `operator_policy` even if they are null."""
-    documents = (_NO_POLICIES | document for document in _documents(request, request.user.vhosts))
+    documents = (_NO_POLICIES | document for document in _documents(request))
     return list_response(request, documents, is_paginated=True)
 
 
@@ -59,9 +59,13 @@ def _statistics(request: Request) -> QueueStatistics | None:
     return None if request.flag("disable_stats") else QueueStatistics.for_request(request)
 
 
-def _documents(request: Request, vhosts: Collection[str]) -> Iterator[dict[str, Any]]:
+def _documents(request: Request, vhost: str | None = None) -> Iterator[dict[str, Any]]:
     rows, statistics = application_queues(request.cluster.snapshot()), _statistics(request)
-    return (_document(request, row, statistics) for row in rows if row["vhost"] in vhosts)
+    return (
+        _document(request, row, statistics)
+        for row in rows
+        if vhost in (None, row["vhost"]) and request.user.can_access(row["vhost"])
+    )
 
 
 def _document(request: Request, row: Row, statistics: QueueStatistics | None) -> dict[str, Any]:

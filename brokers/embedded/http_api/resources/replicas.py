@@ -44,7 +44,7 @@ def add_replica(request: Request, vhost: str, name: str) -> Response:
     return NO_CONTENT
 
 
-@routes.add("DELETE", "queues/quorum/{vhost}/{name}/replicas/delete", "administrator")
+@routes.add("DELETE", "queues/quorum/{vhost}/{name}/replicas/delete", "administrator", body="item")
 def delete_replica(request: Request, vhost: str, name: str) -> Response:
     """Remove the replica of a queue on `node`."""
     node = _require_node(request, request.parse(_Member).node)
@@ -77,7 +77,7 @@ def shrink_replicas(request: Request, node: str) -> Response:
     return _change_replicas(request, api.RemoveReplica, node, queues, lambda members: node in members)
 
 
-@routes.add("POST", "rebalance/queues", "administrator")
+@routes.add("POST", "rebalance/queues", "administrator", body="none")
 def rebalance_leaders(request: Request) -> Response:
     """Spread the queue leaders evenly over the nodes."""
     deadline = time.monotonic() + REBALANCE_TIME_LIMIT_S

@@ -116,7 +116,10 @@ def delete_user(request: Request, name: str) -> Response:
 @routes.add("POST", "users/bulk-delete", "administrator")
 def delete_users(request: Request) -> Response:
     """Delete the users named in `users`. Unknown names are ignored."""
-    for name in request.parse(BulkDeleteBody).users:
+    # The requesting user comes last, because its deletion ends the authority of this request.
+    for name in sorted(
+        set(request.parse(BulkDeleteBody).users), key=lambda name: (name == request.user.name, name)
+    ):
         try:
             request.change(api.DeleteUser(name=name))
         except ControlError as error:

@@ -79,7 +79,7 @@ def delete_vhost(request: Request, vhost: str) -> Response:
     return NO_CONTENT
 
 
-@routes.add("POST", "vhosts/{vhost}/deletion/protection", "administrator", "any")
+@routes.add("POST", "vhosts/{vhost}/deletion/protection", "administrator", "any", body="none")
 def enable_deletion_protection(request: Request, vhost: str) -> Response:
     """Protect a virtual host from deletion."""
     if not request.has_vhost(vhost):
@@ -96,7 +96,7 @@ def disable_deletion_protection(request: Request, vhost: str) -> Response:
     return NO_CONTENT
 
 
-@routes.add("POST", "vhosts/{vhost}/start/{node}", "administrator", "any")
+@routes.add("POST", "vhosts/{vhost}/start/{node}", "administrator", "any", body="none")
 def start_vhost(request: Request, vhost: str, node: str) -> Response:
     """Check that a virtual host runs on a node. It cannot stop separately from the node."""
     if _node_states(request).get(node) != "running":

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import select
 from typing import Final, cast
 
 import h11
 import uvicorn
+from anyio import CancelScope
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 from brokers.embedded.engine.control.connection_limiter import Admission
-from brokers.embedded.http_api.asgi import ON_AUTHENTICATED
+from brokers.embedded.http_api.budget import Client
 from brokers.embedded.http_api.console.proxy import CONNECTION
 from brokers.embedded.http_api.console.upstream import READ_BYTES
 
 FIRST_REQUEST_TIMEOUT_S: Final = 20.0
 """Time to send the headers of a connection's first request."""
 IDLE_TIMEOUT_S: Final = 60.0
-"""Time to read a response and send the headers of the next request. RabbitMQ's idle timeout is the same."""
+"""Time to read a response, and to send the headers of the next request. RabbitMQ's idle timeout is the same."""
 REQUEST_TIMEOUT_S: Final = 600.0
 """Time to upload the body of an authenticated request and to process it."""
 MAX_HEADER_BYTES: Final = 32 << 10
@@ -70,22 +72,27 @@ class _Tunnel:
             await self._flow.drain()
 
 
-class HttpConnection(H11Protocol):
+class HttpConnection(H11Protocol, Client):
     """A connection with deadlines. Its limiter counts it as authenticated only during an authenticated request."""
 
     def __init__(self, config: uvicorn.Config, state: ServerState, admission: Admission) -> None:
-        super().__init__(config, state, {CONNECTION: self, ON_AUTHENTICATED: self._on_authenticated})
+        super().__init__(config, state, {CONNECTION: self})
         self._admission = admission
         self._abort_timer: asyncio.TimerHandle | None = None
         self._is_open = True
+        self._descriptor = -1
+        self._cancel_scope: CancelScope | None = None
         self._tunnel: _Tunnel | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(cast(asyncio.Transport, transport))
+        self._descriptor = transport.get_extra_info("socket").fileno()
         self.set_deadline(FIRST_REQUEST_TIMEOUT_S)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open = False
+        if self._cancel_scope is not None:
+            self._cancel_scope.cancel()
         if self._abort_timer is not None:
             self._abort_timer.cancel()
         self._admission.release()
@@ -126,10 +133,32 @@ class HttpConnection(H11Protocol):
     def on_request_finished(self) -> None:
         if self._tunnel is not None:
             self.transport.close()
+        elif self.cycle.response_complete:
+            self.cycle.body = bytearray()  # The start of a body that the application did not read.
+        elif self.has_left():
+            self.cycle.disconnected = True
+            self.transport.abort()
         self._admission.closing()
         self.set_deadline(IDLE_TIMEOUT_S)
 
-    def _on_authenticated(self) -> None:
+    def cancel_on_disconnect(self) -> CancelScope:
+        self._cancel_scope = CancelScope()
+        if not self._is_open:
+            self._cancel_scope.cancel()
+        return self._cancel_scope
+
+    def has_left(self) -> bool:
+        if not self._is_open or self._descriptor < 0:
+            return True
+        # The event loop misses a close while it does not read, as after a pipelined request or an unread body.
+        poller = select.poll()
+        poller.register(self._descriptor, select.POLLRDHUP)
+        return bool(poller.poll(0))
+
+    def on_response_ready(self) -> None:
+        self.set_deadline(IDLE_TIMEOUT_S)
+
+    def on_authenticated(self) -> None:
         self._admission.authenticated()
         self.set_deadline(REQUEST_TIMEOUT_S)
 

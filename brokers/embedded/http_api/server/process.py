@@ -21,6 +21,7 @@ from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.engine.control.protocol import unavailable
 from brokers.embedded.engine.node.listeners.tls import TlsCertificates
 from brokers.embedded.http_api.asgi import ManagementApp
+from brokers.embedded.http_api.budget import ProcessBudget
 from brokers.embedded.http_api.console.proxy import ConsoleProxy
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.prometheus.app import MetricsApp
@@ -56,6 +57,7 @@ class HttpServer:
         self._limiter = ConnectionLimiter(
             "HTTP", MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED // 2, MAX_CONNECTIONS
         )
+        self._budget = ProcessBudget(settings.max_body_bytes)
         self._state = ServerState()
         self._apps: dict[str, _NodeApps] = {}
         self._servers: dict[Listener, asyncio.Server] = {}
@@ -121,8 +123,10 @@ class HttpServer:
     def _create_apps(self, node: str) -> _NodeApps:
         gateway = Gateway(partial(_connect, self._config.home), node)
         settings = self._settings
-        management = ManagementApp(gateway, settings.path_prefix, settings.max_body_bytes, self._console)
-        metrics = MetricsApp(gateway, is_per_object=settings.has_per_object_metrics)
+        management = ManagementApp(
+            gateway, settings.path_prefix, settings.max_body_bytes, self._console, self._budget
+        )
+        metrics = MetricsApp(gateway, self._budget, is_per_object=settings.has_per_object_metrics)
         return _NodeApps(gateway, server_config(management), server_config(metrics))
 
     async def _listen(self, listener: Listener) -> None:

@@ -34,16 +34,21 @@ class Login(TypedDict):
     tags: Sequence[str]
     vhosts: Sequence[str]
     fingerprint: str
+    is_current: bool
 
 
 @declare("authenticate", "read", timeout_s=15)
 class Authenticate(Command[Login]):
-    """Log in a client with the rules and the throttle of AMQP logins, or fail with ``access-refused``."""
+    """Log in a client with the rules and the throttle of AMQP logins, or fail with ``access-refused``.
+
+    Without a majority, fail with ``unavailable``, unless the caller ``allows_outdated`` users.
+    """
 
     user: str
     password: str
     host: str
     port: Integer
+    allows_outdated: bool = False
 
 
 @declare("describe_login", "read")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import (
     Annotated,
     Any,
@@ -75,6 +75,15 @@ class Actor(Struct):
     is_tool: bool = False
 
 
+class RequiredLogin(Struct):
+    """A user's ``Login`` when a request was authorized. If any of it was revoked since, the command is refused."""
+
+    user: str
+    fingerprint: str
+    tags: Sequence[str]
+    vhosts: Sequence[str]
+
+
 class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
     """A request, whose fields are its parameters. ``declare`` sets the class variables."""
 
@@ -89,6 +98,7 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
     allows_console_vhost: ClassVar[bool]
 
     actor: Actor | None = None
+    required_login: RequiredLogin | None = None
     console_token: str | None = None
     """See ``management.console_host``."""
 
