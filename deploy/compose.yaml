@@ -26,8 +26,9 @@ x-cluster-settings: &cluster-settings
 x-node-settings: &node-settings
   <<: *cluster-settings
   MQ_CONSOLE_URL: http://console:8000
-  # The first start creates this user instead of guest.
+  # The first start creates this user instead of guest. Without tags, it can use only AMQP.
   MQ_DEFAULT_USER: app
+  MQ_DEFAULT_USER_TAGS: none
   MQ_DEFAULT_PASSWORD_FILE: /run/secrets/broker-password
 
 # The nodes do not depend on each other: none of them is healthy until a majority runs.
@@ -69,6 +70,8 @@ services:
       MQ_HOME: /tmp/mqconsole
       MQ_BACKUPS: /var/lib/rabbitmq/backups
       MQ_HTTP_HOST: 0.0.0.0
+      # The image's default would make every broker administrator a console administrator.
+      MQ_BROKER_SIGN_IN: "no"
       MQ_ALLOWED_HOSTS: ${MQ_ALLOWED_HOSTS:-localhost,127.0.0.1}
       DATABASE_URL: postgres://mqconsole@postgres/mqconsole
       DATABASE_PASSWORD_FILE: /run/secrets/database-password

@@ -130,6 +130,17 @@ def test_invalid_values_are_rejected(setting: str, error: str) -> None:
     assert error in result.stderr
 
 
+def test_the_password_of_applications_administers_nothing() -> None:
+    manifests = yaml.safe_load_all(execute([require_tool("helm"), "template", CHART]).stdout)
+    variables = {
+        manifest["kind"]: manifest["spec"]["template"]["spec"]["containers"][0]["env"]
+        for manifest in manifests
+        if manifest and manifest["kind"] in ("StatefulSet", "Deployment")
+    }
+    assert {"name": "MQ_DEFAULT_USER_TAGS", "value": "none"} in variables["StatefulSet"]
+    assert {"name": "MQ_BROKER_SIGN_IN", "value": "no"} in variables["Deployment"]
+
+
 def test_empty_values_can_be_null() -> None:
     """Cover a values file with a key such as ``affinity:`` whose content is commented out."""
     defaults = yaml.safe_load((CHART / "values.yaml").read_text())

@@ -150,6 +150,10 @@ def test_nodes_form_one_cluster_in_any_order(
 
 def test_console_shows_the_nodes_and_creates_a_backup(deployment: Deployment, traffic: Traffic) -> None:
     assert deployment.management_api("overview", user="guest").status_code == 401
+    assert deployment.management_api("overview", user="app").status_code == 401
+    deployment.container("node1").exec("rabbitmqctl", "add_user", "ops", "ops")
+    deployment.container("node1").exec("rabbitmqctl", "set_user_tags", "ops", "administrator")
+    assert deployment.management_api("overview", user="ops").status_code == 200
     with inside_namespace(str(deployment.podman.namespace)), requests.Session() as browser:
         browser.trust_env = False
 
@@ -160,6 +164,9 @@ def test_console_shows_the_nodes_and_creates_a_backup(deployment: Deployment, tr
             )
             return browser.post(url, {**dict(hidden), **form})
 
+        for name, password in (("app", deployment.secret("broker-password")), ("ops", "ops")):
+            submit("/login/", username=name, password=password)
+            assert "/login/" in browser.get("http://localhost:8000/account/").url
         submit("/login/", username="admin", password=deployment.secret("admin-password")).raise_for_status()
         for port in (8000, 15673):
             page = f"http://localhost:{port}/clusters/local/nodes/"

@@ -16,7 +16,8 @@ image:
 imagePullSecrets: []
 
 auth:
-  # The broker's first user. It is created once, with the cluster, and cannot be "guest".
+  # The applications' user. It is created once, with the cluster, and cannot be "guest". It has no tags, so it cannot
+  # use the management API.
   username: app
   # A Secret with the keys join-secret, default-password, admin-password and secret-key. Without it, the chart
   # generates one. It is required for tools that render the chart with "helm template", such as Argo CD.

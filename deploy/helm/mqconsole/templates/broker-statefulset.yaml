@@ -78,6 +78,8 @@ spec:
             {{- end }}
             - name: MQ_DEFAULT_USER
               value: {{ .Values.auth.username | quote }}
+            - name: MQ_DEFAULT_USER_TAGS
+              value: none
             - name: MQ_DEFAULT_PASSWORD_FILE
               value: /etc/mqconsole/secrets/default-password
             {{- if .Values.console.enabled }}

@@ -54,6 +54,9 @@ spec:
             {{- include "mqconsole.clusterEnv" . | nindent 12 }}
             - name: MQ_HTTP_HOST
               value: 0.0.0.0
+            # The image's default would make every broker administrator a console administrator.
+            - name: MQ_BROKER_SIGN_IN
+              value: "no"
             - name: MQ_SECRET_KEY_FILE
               value: /etc/mqconsole/secrets/secret-key
             - name: MQ_ADMIN_PASSWORD_FILE
