@@ -95,6 +95,10 @@ class ServerHandshake:
         """Return the first line of the handshake."""
         return self._challenge.encode()
 
+    def is_invited(self, line: bytes) -> bool:
+        """Return whether the client's answer claims an invitation or the join secret. Raises ``ControlError``."""
+        return self._lookup_secret(_hello(decode(line))) is not None
+
     def receive(self, line: bytes) -> bytes:
         """Verify the client's proof, and return the line with the server's proof.
 

@@ -31,6 +31,7 @@ from brokers.embedded.engine.control.protocol import (
     encode_rows,
     too_busy,
 )
+from brokers.embedded.engine.core.metadata.login_throttle import LoginThrottle
 from brokers.embedded.engine.credentials import Keyring, attachment_key
 from brokers.embedded.engine.safe_log import unauthenticated_log
 
@@ -43,6 +44,8 @@ SEND_TIMEOUT_S: Final = 60.0
 """A client that reads nothing for this long is disconnected."""
 ROWS_PER_SLICE: Final = 250
 """Number of queues serialized before yielding to the event loop."""
+MAX_THROTTLE_WAIT_S: Final = 0.5
+"""A throttled handshake is rejected after this time, so that its client learns the reason before it times out."""
 
 _CLOSE_TIMEOUT_S: Final = 1.0
 """How long a client that does not read can delay the close of its connection."""
@@ -90,6 +93,7 @@ class ControlServer:
         self._keyring = keyring
         self._links = links
         self._lookup_secret = lookup_secret
+        self._throttle = LoginThrottle()
         self._keepalive = keepalive
         self._send_timeout = send_timeout
         self._sessions: set[asyncio.Task[None]] = set()
@@ -172,24 +176,47 @@ class ControlServer:
             return self._links is None or certificate in self._links.trusted
         return secret in self._attachment_keys()
 
-    async def _authenticate(self, stream: LineStream, challenge: auth.Challenge) -> auth.ServerHandshake:
+    async def _authenticate(
+        self, stream: LineStream, challenge: auth.Challenge, source: str
+    ) -> auth.ServerHandshake:
         """Verify the client's answer, which has already arrived. Send and raise ``ControlError`` to reject it."""
         keyring = Keyring(self._keyring.current, (*self._keyring.others, *self._attachment_keys()))
         handshake = auth.ServerHandshake(keyring, auth.CONTROL, challenge, self._lookup_secret)
         try:
             if len(self._credentials) >= MAX_CONNECTIONS:
                 raise too_busy(f"the node has reached its limit of {MAX_CONNECTIONS} control connections")
-            reply = handshake.receive(await stream.read_line())
+            line = await stream.read_line()
+            if handshake.is_invited(line):
+                reply = await self._receive_throttled(handshake, line, source)
+            else:
+                reply = handshake.receive(line)  # The cluster secret is random, and members must never wait.
         except ControlError as error:
             await stream.write_line(handshake.rejection(error))
             raise
         await stream.write_line(reply)
         return handshake
 
+    async def _receive_throttled(self, handshake: auth.ServerHandshake, line: bytes, source: str) -> bytes:
+        """Verify a proof of an invitation or of the join secret, unless ``source`` has failed too often."""
+        now = asyncio.get_running_loop().time
+        if self._throttle.delay(JOIN, source, now()) != 0:
+            await asyncio.sleep(MAX_THROTTLE_WAIT_S)
+        # No await follows this check, so parallel connections get no additional guesses.
+        if self._throttle.delay(JOIN, source, now()) != 0:
+            raise auth_failed(
+                f"too many attempts from {source} had a wrong join secret or invitation; check it, and try "
+                "again in a few seconds"
+            )
+        try:
+            return handshake.receive(line)
+        except ControlError:
+            self._throttle.record(JOIN, source, now(), is_correct=False)
+            raise
+
     async def _session(
         self, session: asyncio.Task[None], stream: LineStream, admission: Admission, challenge: auth.Challenge
     ) -> None:
-        handshake = await self._authenticate(stream, challenge)
+        handshake = await self._authenticate(stream, challenge, admission.source)
         invitation = handshake.client_hello.get("invitation")
         is_attached = handshake.secret in self._attachment_keys()
 

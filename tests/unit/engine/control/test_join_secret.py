@@ -20,6 +20,7 @@ from brokers.embedded.engine.control.protocol import (
     auth_failed,
     encode,
 )
+from brokers.embedded.engine.core.metadata import login_throttle
 from brokers.embedded.engine.credentials import attachment_key
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 from tests.unit.engine.control.test_client_server import ThreadedClient, run
@@ -27,6 +28,36 @@ from tests.unit.engine.control.test_client_server import ThreadedClient, run
 
 def links_of(folder: Path) -> machine_keys.TlsContexts:
     return machine_keys.TlsContexts(folder, {machine_keys.certificate(folder)})
+
+
+@pytest.mark.parametrize("invitation", [JOIN_SECRET, "an invitation"])
+def test_guesses_are_throttled_per_address(invitation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(login_throttle, "FIRST_DELAY_S", 200)
+    monkeypatch.setattr(login_throttle, "MAX_DELAY_S", 200)
+    monkeypatch.setattr("brokers.embedded.engine.control.server.MAX_THROTTLE_WAIT_S", 0)
+
+    async def scenario() -> None:
+        async def rejection(key: bytes, source: str = "127.0.0.1") -> str:
+            address = served.endpoint.host, served.endpoint.port
+            stream = LineStream(*await asyncio.open_connection(*address, local_addr=(source, 0)))
+            try:
+                await auth.client_handshake(
+                    stream, key, auth.CONTROL, {} if key == SECRET else {"invitation": invitation}
+                )
+            except ControlError as error:
+                return error.text
+            finally:
+                await stream.close()
+            return ""
+
+        async with RunningServer("node1", lookup_secret=lambda hello: b"key" if hello else None) as served:
+            assert not any(await asyncio.gather(*(rejection(b"key") for _ in range(20))))
+            errors = await asyncio.gather(*(rejection(b"guess") for _ in range(20)))
+            assert sum("too many" not in error for error in errors) == login_throttle.FAILURES_BEFORE_DELAY
+            assert "too many" in await rejection(b"key")
+            assert await rejection(b"key", "127.0.0.2") == await rejection(SECRET) == ""
+
+    run(scenario())
 
 
 def test_replacing_the_join_secret_ends_its_open_connections() -> None:
