@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import accumulate
 
 from brokers.embedded.engine.control.gate_rows import PAUSE_FIELD
+from brokers.embedded.engine.control.republishing import readdress
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.messages.blocks import (
     BlockReader,
@@ -18,6 +20,7 @@ from brokers.embedded.engine.core.queue.entries import (
     PUBLISH_KINDS,
     EntryMessages,
     extend_checksum,
+    message_prefix,
     split_messages,
 )
 from brokers.embedded.engine.core.queue.gate_record import export_pause
@@ -51,3 +54,12 @@ def iter_content_headers(blocks: Iterable[MessageBlock]) -> Iterator[bytes]:
 def collect_priorities(blocks: Iterable[MessageBlock]) -> frozenset[int | None]:
     """Return the distinct values of the ``priority`` property in the encoded message batches ``blocks``."""
     return frozenset(decode_properties(header).priority for header in iter_content_headers(blocks))
+
+
+def readdress_block(block: MessageBlock, queue: str) -> MessageBlock:
+    """Return the messages of ``block`` with the name of ``queue`` as their only routing key."""
+    messages = []
+    for _route, original_header, body in split_messages(block.ends, block.data):
+        route, header = readdress(original_header, queue)
+        messages.append(b"".join((message_prefix(route, header), route, header, body)))
+    return block._replace(ends=list(accumulate(map(len, messages))), data=b"".join(messages))

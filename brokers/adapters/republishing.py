@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 
 from brokers.adapters.amqp.amqp10 import is_converted
 from brokers.adapters.amqp.client import SENDER_ROUTING_HEADERS, strip_foreign_user_id
+from brokers.embedded.engine.control.republishing import ROUTING_HEADERS as ROUTING_HEADERS
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as HEADER

@@ -137,6 +137,20 @@ def test_a_confined_redrive_does_not_follow_a_forged_x_death_header(cluster: Clu
     assert drain_queue(cluster, "foreign") == []
 
 
+def test_readdressed_messages_lose_their_other_routing_keys(cluster: Cluster) -> None:
+    with channel_on(cluster, cluster.names[0]) as channel:
+        for name in ("addressed", "readdressed"):
+            channel.queue_declare(name, durable=True)
+        channel.confirm_delivery()
+        channel.basic_publish("", "addressed", b"", pika.BasicProperties(headers={"CC": ["payroll"]}))
+    target: dict[str, Any] = {"to_queue": "readdressed", "is_readdressed": True}
+    call(cluster, "replay_start", "addressed", id="readdress", first=0, end=1, **target)
+    assert redrive_all(cluster, "addressed", run="readdress", **target) == 1
+    cluster.wait_for(lambda: cluster.queue("readdressed")["messages"] == 2, "both messages have arrived")
+    rows = call(cluster, "browse", "readdressed")["messages"]
+    assert [(row["routing_key"], "CC" in row["headers"]) for row in rows] == [("readdressed", False)] * 2
+
+
 def test_dead_letters_are_edited_redriven_elsewhere_and_discarded(cluster: Cluster) -> None:
     create_dead_letters(cluster, 9, "work2", "dead2")
     rows = call(cluster, "browse", "dead2")["messages"]

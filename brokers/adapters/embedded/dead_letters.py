@@ -90,6 +90,7 @@ class EmbeddedDeadLetters(ControlCalls, DeadLetters):
             allowed_origins=target.allowed_origins,
             may_be_duplicate=is_possible_duplicate,
             edit=edit,
+            is_readdressed=target.is_readdressed,
             **queue_params(queue),
         )
         return _batch_result(self._call(select(command, selector, first)))

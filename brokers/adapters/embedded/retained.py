@@ -119,6 +119,7 @@ def _configure(command: ReplayCommand, selection: Selection, target: ReplayTarge
     if target is not None:
         command.to_vhost, command.to_queue = target.vhost, target.queue
         command.to_exchange, command.to_routing_key = target.exchange, target.key
+        command.is_readdressed = target.is_readdressed
     return command
 
 

@@ -58,6 +58,8 @@ class RedriveTarget:
 
     If False, such a redrive raises ``RequestRejected``.
     """
+    is_readdressed: bool = False
+    """True if the name of ``queue`` must become the only routing key of a message. On RabbitMQ, it always does."""
 
     @property
     def is_return(self) -> bool:

@@ -123,6 +123,8 @@ class ReplayTarget:
 
     If False, such a replay raises ``RequestRejected``.
     """
+    is_readdressed: bool = False
+    """True if the name of ``queue`` must become the only routing key of a message. On RabbitMQ, it always does."""
 
 
 class Retained(ABC):

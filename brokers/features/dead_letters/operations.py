@@ -143,9 +143,6 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
         default=None, description="New payload, payload_encoding and properties of a single message."
     )
     origins: Internal[list[str]] = Field(default=[], description="Queues that dead-lettered the messages.")
-    is_confined: Internal[bool] = Field(
-        default=False, description="True if messages may return only to the queues in origins."
-    )
 
     @property
     def has_exchange(self) -> bool:
@@ -273,7 +270,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
     def steps(self, cluster: Cluster, job: Job[RedriveParameters]) -> Generator[Step, None, dict[str, Any]]:
         params = job.params
         queue, dead_letters = (params.vhost, params.name), cluster.dead_letters()
-        allowed = frozenset(params.origins) if params.is_confined else None
+        allowed = frozenset(params.origins) if params.is_confined and params.queue is None else None
         redrive_target = RedriveTarget(
             params.exchange,
             params.routing_key,

@@ -27,6 +27,8 @@ from brokers.features.backups.manifest import DEFINITIONS_FILE, Manifest, SavedQ
 from brokers.features.backups.parts import part_path, put_blocks, put_file, split_into_parts
 from brokers.features.backups.reader import BackupReader
 from brokers.features.backups.store import Store
+from brokers.framework.operations.base import WRITES_CLUSTER
+from brokers.framework.operations.routing_access import block_has_routing_headers
 from brokers.models import Cluster, Operation
 from brokers.utils.authorization import Access, Resource
 from brokers.utils.formatting import size
@@ -78,6 +80,8 @@ def store_upload(
     try:
         parts, body_bytes = [], 0
         for number, blocks in enumerate(split_into_parts(_blocks(_messages(file, max_bytes))), 1):
+            if not cluster.allows(WRITES_CLUSTER) and any(map(block_has_routing_headers, blocks)):
+                cluster.authorize(WRITES_CLUSTER)  # The import would stop at this message.
             parts.append(put_blocks(store, keys, name, part_path(1, number), blocks))
             body_bytes += sum(block.body_bytes for block in blocks)
         if not parts:

@@ -114,6 +114,8 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
             except PreconditionFailed as error:
                 span.set_attributes(refusal=str(error))
                 return Plan(refusal=str(error), params=params)
+            if self.confinement_note and not row.allows(WRITES_CLUSTER):
+                result = replace(result, lines=(*result.lines, _(self.confinement_note)))
             warnings = tuple(dict.fromkeys((*result.warnings, *cluster.release_warnings())))
             return _with_risks(replace(result, warnings=warnings), risks, params)
 
@@ -150,6 +152,8 @@ class OperationType(ABC, Generic[P]):
     """Format string for the target, with parameter names in braces."""
     success_message: ClassVar[str] = ""
     """Message shown on success, formatted with the result. Override ``summary`` for more complex messages."""
+    confinement_note: ClassVar[str] = ""
+    """A sentence for the plan of a user who may not operate the entire cluster. See ``confinement``."""
     can_be_partial: ClassVar[bool] = False
     """True if discrepancies from ``verify_result`` mean "partially completed" instead of "failed"."""
     verify_timeout_s: ClassVar[float] = 0.0

@@ -23,6 +23,7 @@ from brokers.framework.operations.parameters import P
 from brokers.framework.operations.risks import Risk, RiskType
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_noop
 
 STATISTICS_TIMEOUT_S: Final = 7.0
 """Time to wait for queue sizes in the statistics. RabbitMQ emits statistics every 5 s by default."""
@@ -87,6 +88,10 @@ class MessageTransfer(BackgroundOperation[P]):
     """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
 
     can_be_partial = True
+    confinement_note = gettext_noop(
+        "Your role is limited to some queues, so a message that is imported or sent to another queue "
+        "gets that queue's name as its routing key, and loses its CC and BCC headers."
+    )
 
     @abstractmethod
     def transfers(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Transfer]:

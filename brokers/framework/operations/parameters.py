@@ -115,6 +115,9 @@ class Parameters(BaseModel):
     accept_risks: Internal[list[RiskType]] = Field(
         default=[], description="Risks that the user has accepted."
     )
+    is_confined: Internal[bool] = Field(
+        default=False, description="True if messages may be sent only to the queues that were authorized."
+    )
 
     @model_validator(mode="before")
     @classmethod

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-ROUTING_HEADERS: Final = frozenset({"CC", "BCC", "x-death"})
-"""Brokers route by CC and BCC when a message is published or dead-lettered. A redrive routes by x-death."""
+from brokers.adapters.entries import MessageBlock, iter_content_headers
+from brokers.adapters.republishing import ROUTING_HEADERS, properties_of
+
 FORWARDING_SETTINGS: Final = frozenset(
     {
         "alternate-exchange",
@@ -23,6 +24,10 @@ def has_routing_headers(properties: Mapping[str, Any]) -> bool:
     headers = properties.get("headers") or {}
     # RabbitMQ's management API also accepts headers as a list, which this function does not interpret.
     return not isinstance(headers, Mapping) or not ROUTING_HEADERS.isdisjoint(headers)
+
+
+def block_has_routing_headers(block: MessageBlock) -> bool:
+    return any(has_routing_headers(properties_of(header)) for header in iter_content_headers([block]))
 
 
 def forwards_messages(settings: Mapping[str, Any] | None) -> bool:

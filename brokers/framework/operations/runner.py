@@ -15,11 +15,12 @@ from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
+from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Cluster, Operation
 from brokers.utils import trace_context
-from brokers.utils.authorization import Principal, authorize
+from brokers.utils.authorization import OPERATE, Principal, authorize
 from brokers.utils.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -58,6 +59,8 @@ def confirm(
     username = "" if created_by is None else created_by.get_username()
     plan = replace(plan, params=kind.with_requester(kind.load(plan.params), username, reason))
     authorize(principal, cluster.slug, kind.requirements(cluster, plan.params))
+    if principal is not None and not principal.scope(OPERATE, cluster.slug).is_whole_cluster:
+        plan = replace(plan, params=plan.params.replace(is_confined=True))
     kind = kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
@@ -161,7 +164,7 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
         span.add_event("step", step=step, percent=percent)
 
     try:
-        cluster, params = operation.cluster.adapter(), kind.load(operation.params)
+        cluster, params = adapter_for(operation), kind.load(operation.params)
         outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
     except ClusterError as error:
         operation.state, operation.error = Operation.State.FAILED, str(error)

@@ -22,6 +22,7 @@ from kombu.exceptions import OperationalError
 from brokers.adapters.errors import ClusterError
 from brokers.framework.operations import OPERATION_TYPES, background_type_names
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
+from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
 from brokers.utils import leases, trace_context
@@ -242,7 +243,7 @@ class _Attempt:
 
     def _run_steps(self, deadline: float) -> bool:
         operation = self._operation
-        cluster = operation.cluster.adapter()
+        cluster = adapter_for(operation)
         if self._was_interrupted:
             self._kind.rollback(cluster, operation.cursor)
         if self._handle_stop_request():

@@ -18,6 +18,8 @@ ENCODED_MARKERS: Final = tuple(
     bytes([len(name)]) + name.encode() + b"S" for name in (_MASSTRANSIT, _NSERVICEBUS, _SPRING)
 )
 """The content header of a failed message contains one of these byte strings."""
+ORIGIN_HEADERS: Final = frozenset({"MT-Fault-InputAddress", _NSERVICEBUS, _SPRING})
+"""``recorded_failure`` finds a queue, exchange or routing key only in a message with one of these headers."""
 
 _JAVA_CLASS: Final = re.compile(r"[\w$]++(?:\.[\w$]++)++(?=:|\r?\n|$)")
 

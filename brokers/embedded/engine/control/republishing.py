@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from brokers.embedded.engine.control.dead_letter_causes import cause_of
+from brokers.embedded.engine.control.error_headers import ORIGIN_HEADERS
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.protocol import bad_params, conflict, validate
@@ -16,6 +17,7 @@ from brokers.embedded.engine.core.amqp.properties import (
     encode_header,
     property_offset,
 )
+from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.amqp.table_edit import encode_edited_table
 from brokers.embedded.engine.core.messages.dead_lettering import (
@@ -24,6 +26,7 @@ from brokers.embedded.engine.core.messages.dead_lettering import (
     rewrite_header,
 )
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.routing.router import BCC, CC
 
 MAX_EDITABLE_BYTES = 4 << 20
 """Maximum size of a body that can be edited, because the original is stored in full."""
@@ -36,6 +39,8 @@ REDRIVEN_FROM_HEADER, REDRIVEN_POSITION_HEADER, REDRIVE_ID_HEADER, DUPLICATE_HEA
 """The headers of a redriven message: its dead-letter queue, its position there, the ID of the redrive operation,
 and a flag that it may have been redriven before.
 """
+ROUTING_HEADERS = frozenset({CC, BCC, "x-death", *ORIGIN_HEADERS})
+"""Brokers route by CC and BCC when a message is published or dead-lettered. A redrive routes by the others."""
 _DEATH_HEADER_PREFIXES = ("x-death", "x-first-death-", "x-last-death-")
 _EMPTY_TABLE = bytes(4)
 
@@ -61,6 +66,14 @@ def add_redrive_headers(
     if may_be_duplicate:
         marks[DUPLICATE_HEADER] = encode_field(DUPLICATE_HEADER, True)
     return rewrite_header(mark_republished(header), marks, DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop)
+
+
+def readdress(header: bytes, queue: str) -> tuple[bytes, bytes]:
+    """Return the route and the header of a message as if it had been published to ``queue`` alone.
+
+    Otherwise ``queue`` would dead-letter it with routing keys that were meant for another exchange.
+    """
+    return join_route("", queue), rewrite_header(header, {}, frozenset({CC, BCC}))
 
 
 def original_as_json(route: bytes, header: bytes, body: bytes) -> Message:

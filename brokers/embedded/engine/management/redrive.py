@@ -30,6 +30,7 @@ from brokers.embedded.engine.control.republishing import (
     add_redrive_headers,
     apply_edit,
     original_as_json,
+    readdress,
 )
 from brokers.embedded.engine.control.text_codes import TextCode, code_fields, coded_text
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
@@ -268,6 +269,8 @@ class RedriveApi(ManagementApi):
                     else source_deleted
                 )
             route = message.route if origin is None else _route(origin.exchange, origin.routing_key)
+            if options.is_readdressed:
+                route, header = readdress(header, name)
             return (target_queue,), route, header, body
         key = options.routing_key
         if key is None:

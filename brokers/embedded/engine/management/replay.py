@@ -27,7 +27,7 @@ from brokers.embedded.engine.control.protocol import (
     too_busy,
     unavailable,
 )
-from brokers.embedded.engine.control.republishing import REPLAYED_FROM
+from brokers.embedded.engine.control.republishing import REPLAYED_FROM, readdress
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.properties import property_offset
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
@@ -111,6 +111,7 @@ class Destination:
     queue: str | None
     exchange: str | None = None
     routing_key: str | None = None
+    is_readdressed: bool = False
 
     def find(self, vhost: VHost, message: StoredMessage) -> tuple[bytes, tuple[QueueInfo, ...]]:
         """Return the message's new route and its target queues. Raise ``LookupError`` if the target is gone."""
@@ -299,6 +300,9 @@ class ReplayJob(Component):
         if not queues:
             self.unroutable += 1
             return
+        if self._destination.is_readdressed:
+            route, header = readdress(message.header, queues[0].name)
+            message = message._replace(header=header)
         origin = {
             "vhost": self._source.vhost,
             "queue": self._source.name,
@@ -422,7 +426,7 @@ class ReplayApi(ManagementApi):
         check_exists(self._vhost(vhost_name), queue=queue, exchange=exchange or None)
         if key is not None and len(key.encode("utf-8", "surrogateescape")) > 255:
             raise bad_params("'to_routing_key' is longer than 255 bytes")
-        return Destination(vhost_name, queue, exchange, key)
+        return Destination(vhost_name, queue, exchange, key, command.is_readdressed)
 
     def _prune_finished_jobs(self) -> None:
         finished = sorted(

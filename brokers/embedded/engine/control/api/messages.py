@@ -283,6 +283,7 @@ class Redrive(Discard):
     """Like ``discard``, but first publish the messages: to ``exchange``, ``to_queue``, or their source queues.
 
     Without ``routing_key``, each message keeps its own. ``allowed_origins`` limits the source queues.
+    ``is_readdressed`` makes the destination queue's name the only routing key of a message.
     """
 
     exchange: str | None = None
@@ -291,6 +292,7 @@ class Redrive(Discard):
     allowed_origins: frozenset[str] | None = None
     may_be_duplicate: bool = False
     edit: Table | None = None
+    is_readdressed: bool = False
 
 
 @declare("count_returned", "read", "queue leader", timeout_s=_BATCH_TIMEOUT_S)
@@ -315,6 +317,7 @@ class ReplayRequest(QueueCommand[Result], kw_only=True):
     to_queue: str | None = None
     to_exchange: str | None = None
     to_routing_key: str | None = None
+    is_readdressed: bool = False
 
 
 class ReplaySummary(TypedDict):

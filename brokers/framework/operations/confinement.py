@@ -1,0 +1,121 @@
+"""Applies the routing rule to every message that an operation writes (decision 0083).
+
+An operation is *confined* if its user may not operate the entire cluster. It runs with an adapter that writes only
+to the queues that the operation declared, and that lets no message name another destination.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from brokers.adapters.entries import BlockReader, readdress_block
+from brokers.adapters.errors import RequestRejected
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import BatchPosition, Content, SourceKey
+from brokers.adapters.interfaces.dead_letters import BatchResult, DeadLetters, MessageSelector, RedriveTarget
+from brokers.adapters.interfaces.messages import Messages, PublishResult
+from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Retained, Selection
+from brokers.adapters.types import QueueKey
+from brokers.framework.operations import requirements_of
+from brokers.framework.operations.routing_access import block_has_routing_headers, has_routing_headers
+from brokers.models import Operation
+from brokers.utils.authorization import OPERATE
+from brokers.utils.translatable import gettext as _
+
+T = TypeVar("T")
+
+
+def adapter_for(operation: Operation) -> Cluster:
+    """Return the adapter with which ``operation`` runs."""
+    cluster = operation.cluster.adapter()
+    if not operation.params.get("is_confined"):
+        return cluster
+    written = (resource.queue for permission, resource in requirements_of(operation) if permission == OPERATE)
+    writer = _ConfinedWriter(frozenset(queue for queue in written if queue is not None))
+    return _override(
+        cluster,
+        messages=lambda cluster: _override(cluster.messages(), publish=writer.publish),
+        content=lambda cluster: _override(cluster.content(), write=writer.write),
+        dead_letters=lambda cluster: _override(cluster.dead_letters(), redrive=writer.redrive),
+        retained=lambda cluster: _override(cluster.retained(), replay=writer.replay),
+    )
+
+
+def _override(adapter: T, **methods: Callable[..., object]) -> T:
+    """Return a proxy for ``adapter``. Each of ``methods`` is called with ``adapter`` as its first argument."""
+
+    class Proxy:
+        def __getattr__(self, name: str) -> object:
+            return partial(methods[name], adapter) if name in methods else getattr(adapter, name)
+
+    return cast(T, Proxy())
+
+
+@dataclass(frozen=True, slots=True)
+class _ConfinedWriter:
+    """The adapters' methods that write messages, limited to ``queues``. They raise ``RequestRejected``."""
+
+    queues: frozenset[QueueKey]
+
+    def publish(
+        self,
+        messages: Messages,
+        vhost: str,
+        exchange: str,
+        routing_key: str,
+        body: bytes,
+        properties: Mapping[str, object] | None = None,
+    ) -> PublishResult:
+        _require(not exchange and (vhost, routing_key) in self.queues)
+        _require(not has_routing_headers(properties or {}))
+        return messages.publish(vhost, exchange, routing_key, body, properties)
+
+    def write(
+        self, content: Content, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None
+    ) -> tuple[int, int]:
+        blocks = BlockReader().feed(data)
+        _require(queue in self.queues and not any(map(block_has_routing_headers, blocks)))
+        data = b"".join(readdress_block(block, queue[1]).encode() for block in blocks)
+        return content.write(queue, data, place, mark)
+
+    def redrive(
+        self,
+        dead_letters: DeadLetters,
+        queue: QueueKey,
+        run: str,
+        selector: MessageSelector,
+        first: int,
+        count: int,
+        target: RedriveTarget,
+        **options: Any,
+    ) -> BatchResult:
+        names = target.allowed_origins if target.queue is None else {target.queue}
+        _require(target.exchange is None)
+        _require(names is not None and all((queue[0], name) in self.queues for name in names))
+        _require(not has_routing_headers((options.get("edit") or {}).get("properties") or {}))
+        target = replace(target, is_readdressed=not target.is_return)
+        return dead_letters.redrive(queue, run, selector, first, count, target, **options)
+
+    def replay(
+        self,
+        retained: Retained,
+        job: str,
+        queue: QueueKey,
+        position_range: tuple[int, int],
+        selection: Selection,
+        target: ReplayTarget,
+        rate: int,
+    ) -> Replay:
+        _require((target.vhost, target.queue) in self.queues)
+        target = replace(target, is_readdressed=(target.vhost, target.queue) != queue)
+        return retained.replay(job, queue, position_range, selection, target, rate)
+
+
+def _require(is_allowed: bool) -> None:
+    if not is_allowed:
+        raise RequestRejected(
+            _("A message could reach a queue outside your role. Remove headers such as CC, BCC and x-death.")
+        )
