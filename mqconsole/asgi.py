@@ -1,7 +1,11 @@
 """The ASGI application: pages over HTTP, and live updates over WebSockets."""
 
+import asyncio
 import os
 import sys
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final
 
 import django
 from asgiref.sync import sync_to_async
@@ -9,10 +13,11 @@ from channels.auth import AuthMiddlewareStack
 from channels.routing import ProtocolTypeRouter, URLRouter
 from channels.security.websocket import WebsocketDenier
 from django.core.handlers.asgi import ASGIHandler
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.urls import path, re_path
 
+from brokers.utils.fair_budget import BudgetExceeded
 from mqconsole.proxied_requests import allow_underscores_in_host_names
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
@@ -20,7 +25,12 @@ django.setup(set_prefix=False)  # the imports below load models
 
 from monitoring.websockets.consumers import LiveConsumer  # noqa: E402  models can't be imported before the line above
 from monitoring.websockets.middleware import SameOriginMiddleware, StartWatchersMiddleware  # noqa: E402  imports models
+from mqconsole import web_budgets  # noqa: E402  imports models
 from mqconsole.accounts.mfa import SecondFactorWebSocketMiddleware  # noqa: E402  imports models
+
+DOWNLOAD_COST_BYTES: Final = 8 << 20
+"""The budget that a streaming response uses for its current chunk, its thread and its database connection."""
+_owner: Final[ContextVar[web_budgets.Owner]] = ContextVar("owner", default="")
 
 allow_underscores_in_host_names()
 
@@ -46,7 +56,45 @@ class RequestHandler(ASGIHandler):
         super().load_middleware(is_async=False)
 
     async def get_response_async(self, request: HttpRequest) -> HttpResponseBase:
-        return await sync_to_async(self.get_response)(request)
+        """Run the request in its owner's turn. Django cancels this call when the client disconnects."""
+        try:
+            _owner.set(await web_budgets.owner_of(request))
+            async with web_budgets.threads_for(request.path_info).slot(_owner.get()):
+                try:
+                    return await sync_to_async(self.get_response)(request)
+                except asyncio.CancelledError:
+                    await _wait_for_thread()
+                    raise
+        except BudgetExceeded:
+            return _busy_response()
+
+    async def send_response(self, response: HttpResponseBase, send: Any) -> None:
+        """Count a large response against its owner's budget until the client has read it."""
+        size = len(response.content) if isinstance(response, HttpResponse) else DOWNLOAD_COST_BYTES
+        owner, budget = _owner.get(), web_budgets.buffers_for(_owner.get())
+        # The upper bound lets a single response of any size through.
+        cost = 0 if size <= web_budgets.MAX_UNCOUNTED_BYTES else min(size, budget.capacity // 4)
+        if cost > budget.available(owner):
+            response, cost = _busy_response(), 0
+        budget.acquire(owner, cost)
+        try:
+            await super().send_response(response, send)
+        finally:
+            budget.release(owner, cost)
+
+
+async def _wait_for_thread() -> None:
+    """Wait until this request's thread is idle. A view cannot be interrupted, so it must keep its slot."""
+    idle = asyncio.ensure_future(sync_to_async(lambda: None)())
+    while not idle.done():
+        with suppress(
+            asyncio.CancelledError
+        ):  # Daphne cancels again after ten seconds. The caller re-raises.
+            await asyncio.shield(idle)
+
+
+def _busy_response() -> HttpResponse:
+    return HttpResponse(web_budgets.BUSY_MESSAGE, "text/plain", 429, headers={"Retry-After": "1"})
 
 
 # Without the last route, an unknown path would write a traceback to the log.
@@ -57,7 +105,9 @@ application = StartWatchersMiddleware(
         {
             "http": RequestHandler(),
             "websocket": SameOriginMiddleware(
-                AuthMiddlewareStack(SecondFactorWebSocketMiddleware(URLRouter(_SOCKETS)))
+                web_budgets.SocketBudgetMiddleware(
+                    AuthMiddlewareStack(SecondFactorWebSocketMiddleware(URLRouter(_SOCKETS)))
+                )
             ),
         }
     )

@@ -6,9 +6,11 @@ no setting for these limits, and no hook other than its HTTP factory, which ``in
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 import resource
+import time
 from collections import Counter
 from functools import partial
 from http import HTTPStatus
@@ -21,23 +23,26 @@ from django.conf import settings
 from django.contrib.auth import get_user
 from django.db import connections
 from django.http import HttpRequest
+from django.http.request import HttpHeaders
 from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import ProtocolWrapper
 
 from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER, is_signed
 from brokers.features.backups.definitions_file import MAX_FILE_BYTES as MAX_DEFINITIONS_BYTES
-from brokers.utils.authorization import MANAGE, VIEW
-from mqconsole.accounts.client_ip import is_trusted_proxy, network_of
+from brokers.utils.authorization import MANAGE, OPERATE
+from brokers.utils.fair_budget import BudgetExceeded
+from mqconsole.accounts.client_ip import client_network, is_trusted_proxy, network_of
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.sessions import SessionStore
 from mqconsole.telemetry.logs import escape_field
+from mqconsole.web_budgets import BUSY_MESSAGE, MAX_UNCOUNTED_BYTES, Owner, buffers_for
 
 logger = logging.getLogger(__name__)
 
 MAX_ANONYMOUS_BODY_BYTES: Final = 512 << 10
 """The max request body without a session. It exceeds the API's own limit for JSON."""
 MAX_USER_BODY_BYTES: Final = 16 << 20
-"""The max request body of a signed-in user or an operator's token: an edited dead letter or a message upload."""
+"""The max request body of an operator's session or token: an edited dead letter or a message upload."""
 MAX_ADMIN_BODY_BYTES: Final = MAX_DEFINITIONS_BYTES + (1 << 20)
 TOKEN_UPLOAD_PATH: Final = re.compile(rb"/api/v1/clusters/[^/?]+/queues/[^/?]+/[^/?]+/uploads")
 """The only endpoint that accepts a large body with an API token."""
@@ -45,6 +50,10 @@ MAX_READ_AHEAD_BYTES: Final = 256 << 10
 """Data that may still arrive after reading was paused to look up the session."""
 MAX_WEBSOCKET_MESSAGE_BYTES: Final = 4096
 """The max incoming WebSocket message. Pages send only one-byte acknowledgments."""
+MAX_FRAME_CREDIT: Final = 500
+"""A WebSocket client earns one frame for each message that it is sent, and one per second for pongs."""
+SEND_TIMEOUT_S: Final = 60
+"""The time that a client has to read a full send buffer."""
 REQUEST_TIMEOUT_S: Final = 20
 """The time to send a whole request. Twisted's own timeout starts again with every byte."""
 UPLOAD_TIMEOUT_S: Final = 600
@@ -61,26 +70,27 @@ def install() -> None:
     WebSocketFactory.protocol = LimitedWebSocket
 
 
-def max_body_bytes(session_key: str) -> int:
-    """Return the max body size for a request with this session cookie. Runs in a thread of its own."""
+def max_body_bytes(session_key: str) -> tuple[int, int | None]:
+    """Return the max body size and the user ID for this session cookie. Runs in a thread of its own."""
     request = HttpRequest()
     request.session = SessionStore(session_key)
     try:
         user = get_user(request)
         if user.has_perm(MANAGE):
-            return MAX_ADMIN_BODY_BYTES
-        return MAX_USER_BODY_BYTES if user.has_perm(VIEW) else MAX_ANONYMOUS_BODY_BYTES
+            return MAX_ADMIN_BODY_BYTES, user.pk
+        return MAX_USER_BODY_BYTES if user.has_perm(OPERATE) else MAX_ANONYMOUS_BODY_BYTES, user.pk
     finally:
         connections.close_all()
 
 
-def max_token_body_bytes(key: str) -> int:
-    """Return the max body size for a message upload with this API token. Runs in a thread of its own."""
+def max_token_body_bytes(key: str) -> tuple[int, int | None]:
+    """Return the max body size and the user ID for an upload with this API token. Runs in a thread of its own."""
     try:
         scopes = (ApiToken.Scope.OPERATE, ApiToken.Scope.ADMIN)
         token = ApiToken.objects.filter(digest=ApiToken.hash_key(key), scope__in=scopes).first()
-        can_upload = token is not None and token.state == "valid" and token.owner.is_active
-        return MAX_USER_BODY_BYTES if can_upload else MAX_ANONYMOUS_BODY_BYTES
+        if token is not None and token.state == "valid" and token.owner.has_perm(OPERATE):
+            return MAX_USER_BODY_BYTES, token.owner_id
+        return MAX_ANONYMOUS_BODY_BYTES, None
     finally:
         connections.close_all()
 
@@ -88,16 +98,16 @@ def max_token_body_bytes(key: str) -> int:
 class SendBufferMonitor:
     """Tracks the notifications by which a transport reports a full send buffer, and passes them on."""
 
-    def __init__(self, producer: Any) -> None:
-        self.is_full = False
+    def __init__(self, producer: Any, connection: LimitedConnection) -> None:
+        self._connection = connection
         self._producer = producer
 
     def pauseProducing(self) -> None:
-        self.is_full = True
+        self._connection.on_send_buffer_full()
         self._producer.pauseProducing()
 
     def resumeProducing(self) -> None:
-        self.is_full = False
+        self._connection.on_send_buffer_empty()
         self._producer.resumeProducing()
 
     def stopProducing(self) -> None:
@@ -113,15 +123,46 @@ class LimitedConnection(ProtocolWrapper):
         self.is_responding = False
         self.is_rejected = False
         self._deadline: Any = None
-        self._send_buffer: SendBufferMonitor | None = None
-
-    @property
-    def has_unread_response(self) -> bool:
-        return self._send_buffer is not None and self._send_buffer.is_full
+        self.can_send = asyncio.Event()
+        self.can_send.set()
+        self._send_deadline: Any = None
+        self._reservation: tuple[Owner, int] | None = None
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
-        self._send_buffer = SendBufferMonitor(producer)
-        super().registerProducer(self._send_buffer, streaming)
+        super().registerProducer(SendBufferMonitor(producer, self), streaming)
+
+    def on_send_buffer_full(self) -> None:
+        if self.can_send.is_set():
+            self.can_send.clear()
+            self._send_deadline = self.factory.reactor.callLater(SEND_TIMEOUT_S, self._on_send_timeout)
+        if isinstance(self.wrappedProtocol, LimitedWebSocket):
+            # The hub sends as long as it gets acknowledgments, which a client can send without reading.
+            self.pauseProducing()
+
+    def on_send_buffer_empty(self) -> None:
+        self._resume_sending()
+        if isinstance(self.wrappedProtocol, LimitedWebSocket):
+            self.resumeProducing()
+
+    def _resume_sending(self) -> None:
+        self.can_send.set()
+        if self._send_deadline is not None and self._send_deadline.active():
+            self._send_deadline.cancel()
+
+    def _on_send_timeout(self) -> None:
+        self.factory.warn("closing a connection that sends requests without reading the responses")
+        self.abortConnection()
+
+    def reserve_body(self, owner: Owner, size: int) -> None:
+        """Set the bytes that the current request uses of the budget for bodies. Raises ``BudgetExceeded``."""
+        self.release_body()
+        buffers_for(owner).acquire(owner, size)
+        self._reservation = owner, size
+
+    def release_body(self) -> None:
+        if self._reservation is not None:
+            buffers_for(self._reservation[0]).release(*self._reservation)
+            self._reservation = None
 
     def makeConnection(self, transport: Any) -> None:
         super().makeConnection(transport)
@@ -134,6 +175,8 @@ class LimitedConnection(ProtocolWrapper):
 
     def connectionLost(self, reason: Any = None) -> None:
         self.set_deadline(None)
+        self.release_body()
+        self._resume_sending()
         super().connectionLost(reason)
 
     def expect_request(self) -> None:
@@ -150,7 +193,7 @@ class LimitedConnection(ProtocolWrapper):
 
 
 class LimitedRequest(WebRequest):
-    """A request whose body may be large only for a user with a role, or for an upload with an operator's token."""
+    """A request whose body may be large only for an operator, and only within the budget for bodies."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Django parses forms. Twisted would parse them too, in the event loop and without limits.
@@ -159,7 +202,9 @@ class LimitedRequest(WebRequest):
         self._connection.expect_request()
         self._declared_bytes = 0
         self._received_bytes = 0
+        self._reserved_bytes = 0
         self._max_bytes: int | None = None
+        self._owner: Owner | None = None
         self._is_looking_up = False
         self._postponed: tuple[bytes, bytes, bytes] | None = None
 
@@ -182,14 +227,6 @@ class LimitedRequest(WebRequest):
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
         if self._connection.is_rejected:
             return
-        if self._connection.has_unread_response:
-            # Daphne ignores back-pressure, so the responses to pipelined requests would accumulate in memory.
-            self._connection.factory.warn(
-                "closing a connection that sends requests without reading the responses; disable HTTP pipelining"
-            )
-            self._connection.is_rejected = True
-            self._connection.abortConnection()
-            return
         if self._is_looking_up:
             self._postponed = command, path, version
             return
@@ -200,7 +237,19 @@ class LimitedRequest(WebRequest):
     def finish(self) -> None:
         # Before the call, which may start on a pipelined request.
         self._connection.is_responding = False
+        self._connection.release_body()
         super().finish()
+
+    async def wait_until_writable(self) -> None:
+        await self._connection.can_send.wait()
+
+    def _client_network(self) -> str:
+        request = HttpRequest()
+        request.META["REMOTE_ADDR"] = getattr(self._connection.getPeer(), "host", "")
+        for name in ("x-forwarded-for", SIGNATURE_HEADER):
+            value = b",".join(self.requestHeaders.getRawHeaders(name.encode(), []))
+            request.META[HttpHeaders.to_wsgi_name(name)] = value.decode("latin-1")
+        return client_network(request)
 
     def _is_from_management_port(self) -> bool:
         forwarded_for, signature = (
@@ -216,15 +265,26 @@ class LimitedRequest(WebRequest):
 
     def _check_size(self) -> None:
         size = max(self._declared_bytes, self._received_bytes)
-        if size <= MAX_ANONYMOUS_BODY_BYTES or self._connection.is_rejected:
+        if size <= MAX_UNCOUNTED_BYTES or self._connection.is_rejected:
             return
-        if self._max_bytes is not None:
-            if size > self._max_bytes:
-                self._reject(self._max_bytes)
+        if self.channel._command in (b"GET", b"HEAD"):
+            self._reject(MAX_UNCOUNTED_BYTES)
+        elif size <= (self._max_bytes or MAX_ANONYMOUS_BODY_BYTES):
+            self._reserve(size)
+        elif self._max_bytes is not None:
+            self._reject(self._max_bytes)
         elif not self._is_looking_up:
             self._look_up_limit()
         elif self._received_bytes > MAX_ANONYMOUS_BODY_BYTES + MAX_READ_AHEAD_BYTES:
             self._reject(MAX_ANONYMOUS_BODY_BYTES)
+
+    def _reserve(self, size: int) -> None:
+        if size > self._reserved_bytes:
+            self._owner, self._reserved_bytes = self._owner or self._client_network(), size
+            try:
+                self._connection.reserve_body(self._owner, size)
+            except BudgetExceeded:
+                self._respond_and_close(HTTPStatus.TOO_MANY_REQUESTS, BUSY_MESSAGE)
 
     def _look_up_limit(self) -> None:
         session_key = self.getCookie(settings.SESSION_COOKIE_NAME.encode())
@@ -242,12 +302,13 @@ class LimitedRequest(WebRequest):
         lookup.addErrback(self._on_lookup_failed).addCallback(self._on_limit_known)
 
     @staticmethod
-    def _on_lookup_failed(failure: Any) -> int:
+    def _on_lookup_failed(failure: Any) -> tuple[int, None]:
         logger.error("cannot look up the session of a large request", exc_info=failure.value)
-        return MAX_ANONYMOUS_BODY_BYTES
+        return MAX_ANONYMOUS_BODY_BYTES, None
 
-    def _on_limit_known(self, max_bytes: int) -> None:
-        self._max_bytes, self._is_looking_up = max_bytes, False
+    def _on_limit_known(self, limit: tuple[int, int | None]) -> None:
+        self._max_bytes, self._owner = limit
+        self._is_looking_up = False
         if self.channel is None:  # the client has disconnected
             return
         self._check_size()
@@ -259,9 +320,15 @@ class LimitedRequest(WebRequest):
             self.requestReceived(*self._postponed)
 
     def _reject(self, max_bytes: int) -> None:
-        advice = "Sign in to send more." if max_bytes == MAX_ANONYMOUS_BODY_BYTES else "Send a smaller file."
+        advice = (
+            "Only operators can send more."
+            if max_bytes == MAX_ANONYMOUS_BODY_BYTES
+            else "Send a smaller file."
+        )
         body = f"The request body is larger than {max_bytes:,} bytes. {advice}\n"
-        status = HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        self._respond_and_close(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, body)
+
+    def _respond_and_close(self, status: HTTPStatus, body: str) -> None:
         self._connection.is_rejected = True
         self._connection.write(
             f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: text/plain\r\n"
@@ -273,7 +340,20 @@ class LimitedRequest(WebRequest):
 class LimitedWebSocket(WebSocketProtocol):
     """Limits only incoming messages. Autobahn has one setting for both directions, and page updates are larger."""
 
+    _frame_credit: float = MAX_FRAME_CREDIT
+    _last_frame_at = 0.0
+
+    def onFrameBegin(self) -> None:
+        """Disconnect a client that floods. Frames are counted because pings and fragments are not messages."""
+        now = time.monotonic()
+        self._frame_credit = min(MAX_FRAME_CREDIT, self._frame_credit + now - self._last_frame_at) - 1
+        self._last_frame_at = now
+        super().onFrameBegin()
+        if self._frame_credit < 0:
+            self.dropConnection(abort=True)
+
     def sendMessage(self, *args: Any, **kwargs: Any) -> None:
+        self._frame_credit += 1
         self.maxMessagePayloadSize = 0
         try:
             super().sendMessage(*args, **kwargs)
@@ -290,6 +370,7 @@ class LimitedFactory(HTTPFactory):
         self._next_warning: dict[str, float] = {}
         # Daphne reads these after it has created this factory.
         server.websocket_max_message_size = server.websocket_max_frame_size = MAX_WEBSOCKET_MESSAGE_BYTES
+        server.handle_reply = partial(_send_with_back_pressure, server.handle_reply)
         if server.action_logger is not None:
             server.action_logger = partial(_log_access, server.action_logger)
 
@@ -330,6 +411,13 @@ class LimitedFactory(HTTPFactory):
         if (now := self.reactor.seconds()) >= self._next_warning.get(template, 0.0):
             self._next_warning[template] = now + WARNING_INTERVAL_S
             logger.warning(template, *args)
+
+
+async def _send_with_back_pressure(send: Any, protocol: Any, message: dict[str, Any]) -> None:
+    """Delay the next part of a response until the client reads. Daphne would buffer a whole download."""
+    if isinstance(protocol, LimitedRequest):
+        await protocol.wait_until_writable()
+    await send(protocol, message)
 
 
 def _log_access(write: Any, protocol: str, action: str, details: dict[str, Any]) -> None:

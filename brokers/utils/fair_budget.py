@@ -47,7 +47,7 @@ class FairBudget:
 class FairSemaphore:
     """Lets ``slots`` tasks run at once, out of ``max_tasks`` that run or wait. Use it from one event loop.
 
-    Both numbers are shared as in ``FairBudget``. Waiting owners take turns, and the tasks of one owner start in order.
+    Both numbers are shared as in ``FairBudget``. Waiting owners take turns, and their tasks start in order.
     """
 
     def __init__(self, slots: int, max_tasks: int) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -32,6 +33,8 @@ MAX_RENDERS_PER_S: Final = 8.0
 """The maximum update rate of one live page."""
 IDLE_RATIO: Final = 0.4
 """After rendering for t seconds of CPU time, the hub pauses for at least this multiple of t."""
+MAX_CPU_PER_USER_S: Final = 0.25
+"""After this much rendering for one user, that user's other pages wait for the next hub iteration."""
 CHART_UPDATE_DIVISOR: Final = 5
 """A new sample changes the charts of all pages. To spread the load, each hub iteration renders 1/n of them."""
 FEED_POLL_INTERVAL_S: Final = 1.5
@@ -45,6 +48,7 @@ class Subscription:
     """A WebSocket's subscription to a live page. ``deliver`` runs in the hub's thread and must not block."""
 
     deliver: Callable[[str], None]
+    user_id: int | None = None
     unacked: int = 0
     needs_resync: bool = True
     """The socket is new or has missed updates, so its next message must be the full page."""
@@ -62,6 +66,8 @@ class View:
     renderer: Renderer
     subscriptions: set[Subscription] = field(default_factory=set)
     pending: Delta = field(default_factory=lambda: Delta(affects_all=True))
+    postponements: int = 0
+    """The number of consecutive hub iterations in which its users had no rendering time left."""
 
     @property
     def has_only_time_changed(self) -> bool:
@@ -94,7 +100,8 @@ class Hub:
         self, page: Page, deliver: Callable[[str], None], locale: Locale | None = None
     ) -> tuple[View, Subscription]:
         """Deliver ``page`` in full and then as updates. Return the arguments for ``unsubscribe``."""
-        subscription = Subscription(deliver)
+        principal = page.cluster.principal
+        subscription = Subscription(deliver, None if principal is None else principal.user.pk)
         locale = locale or Locale()
         cluster = page.cluster
         key = (cluster.pk, page.url, locale, cluster.scope, cluster.read_scope)
@@ -202,15 +209,24 @@ class Hub:
 
     def _render(self) -> None:
         with self._lock:
-            views = self._due_views()
-            work = [(view, view.pending, tuple(view.subscriptions)) for view in views]
-            for view in views:
-                view.pending = Delta()
-        for view, delta, subscriptions in work:
+            views = sorted(self._due_views(), key=lambda view: -view.postponements)
+        cpu_by_user: defaultdict[int | None, float] = defaultdict(float)
+        for view in views:
+            with self._lock:
+                if not (subscriptions := tuple(view.subscriptions)):
+                    continue
+                user_id = min((s.user_id for s in subscriptions), key=cpu_by_user.__getitem__)
+                if cpu_by_user[user_id] > MAX_CPU_PER_USER_S:
+                    view.postponements += 1
+                    self._wake.set()
+                    continue
+                delta, view.pending, view.postponements = view.pending, Delta(), 0
+            started = time.thread_time()
             try:
                 _update(view.renderer, delta, subscriptions)
             except Exception:
                 logger.exception("rendering %s failed", view.renderer.page.url)
+            cpu_by_user[user_id] += time.thread_time() - started
 
 
 def _update(renderer: Renderer, delta: Delta, subscriptions: tuple[Subscription, ...]) -> None:

@@ -102,4 +102,6 @@ class AuditExportView(ClusterView):
     def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
         events = filter_events(parse_audit_filters(request.GET))
         name = "audit.jsonl" if self.as_json else "audit.csv"
-        return lines_download(export.json_lines(events) if self.as_json else export.csv_lines(events), name)
+        return lines_download(
+            request, export.json_lines(events) if self.as_json else export.csv_lines(events), name
+        )

@@ -167,11 +167,13 @@ class OperationsExportView(ClusterView):
         operations = filter_operations(self.cluster, parse_operation_filters(request.GET)).order_by("pk")
         name = f"operations-{self.cluster.slug}.{'jsonl' if self.as_json else 'csv'}"
         if not self.as_json:
-            return lines_download(csv_export.csv_lines(EXPORT_COLUMNS, _export_rows(operations)), name)
+            return lines_download(
+                request, csv_export.csv_lines(EXPORT_COLUMNS, _export_rows(operations)), name
+            )
         texts = (
             json.dumps(row, sort_keys=True, default=datetime.isoformat) for row in _export_rows(operations)
         )
-        return lines_download((text + "\n" for text in texts), name)
+        return lines_download(request, (text + "\n" for text in texts), name)
 
 
 def _export_rows(operations: QuerySet[Operation]) -> Iterator[dict[str, Any]]:

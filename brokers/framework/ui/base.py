@@ -284,7 +284,7 @@ class PageView(ClusterView):
         except ClusterError as error:
             return HttpResponse(str(error), "text/plain; charset=utf-8", status=503)
         name = f"{page.path.rstrip('/').rpartition('/')[2]}-{self.cluster.slug}.csv"
-        return lines_download(csv_export.records_to_csv(page.csv_columns, records), name)
+        return lines_download(self.request, csv_export.records_to_csv(page.csv_columns, records), name)
 
 
 def view_for_page(page: type[Page]) -> Callable[..., HttpResponseBase]:

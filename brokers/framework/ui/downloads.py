@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator
+from itertools import islice
 
 from asgiref.sync import sync_to_async
 from django.core.handlers.asgi import ASGIRequest
@@ -16,6 +17,7 @@ from brokers.adapters.interfaces.messages import Message
 from brokers.framework.ui.message_display import body_of
 
 OCTET_STREAM = "application/octet-stream"
+LINES_PER_CHUNK = 500
 
 
 def body_download(request: HttpRequest, cluster: Cluster, queue: SourceKey, row: Message) -> HttpResponseBase:
@@ -37,10 +39,13 @@ def streaming_download(
     return StreamingHttpResponse(content, content_type=content_type, headers=headers)
 
 
-def lines_download(lines: Iterable[str], name: str) -> StreamingHttpResponse:
+def lines_download(request: HttpRequest, lines: Iterable[str], name: str) -> StreamingHttpResponse:
     """Stream CSV or JSON Lines, depending on the extension of ``name``."""
     content_type = "text/csv; charset=utf-8" if name.endswith(".csv") else "application/x-ndjson"
-    return StreamingHttpResponse(lines, content_type=content_type, headers=_attachment_headers(name))
+    remaining = iter(lines)
+    chunks = iter(lambda: "".join(islice(remaining, LINES_PER_CHUNK)).encode(), b"")
+    content = _iterate_in_thread(chunks) if isinstance(request, ASGIRequest) else chunks
+    return StreamingHttpResponse(content, content_type=content_type, headers=_attachment_headers(name))
 
 
 def _attachment_headers(name: str) -> dict[str, str]:

@@ -53,7 +53,9 @@ class AlertsExportView(ClusterView):
 
     def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
         alerts = history(self.cluster, history_filters(request.GET)).order_by("fired", "pk")
-        return lines_download(csv_export.csv_lines(COLUMNS, _rows(alerts)), f"alerts-{self.cluster.slug}.csv")
+        return lines_download(
+            request, csv_export.csv_lines(COLUMNS, _rows(alerts)), f"alerts-{self.cluster.slug}.csv"
+        )
 
 
 def _rows(alerts: QuerySet[Alert]) -> Iterator[dict[str, Any]]:

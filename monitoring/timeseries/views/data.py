@@ -41,7 +41,9 @@ class SeriesCsvView(ClusterView):
     def get(self, request: HttpRequest, **kwargs: str) -> StreamingHttpResponse:
         query = series_query_or_404(request)
         columns, rows = csv_table(load_series(self.cluster, query, MAX_CSV_ROWS))
-        return lines_download(csv_export.csv_lines(columns, rows), f"metrics-{self.cluster.slug}.csv")
+        return lines_download(
+            request, csv_export.csv_lines(columns, rows), f"metrics-{self.cluster.slug}.csv"
+        )
 
 
 class SubjectsView(ClusterView):

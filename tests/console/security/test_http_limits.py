@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import select
 import socket
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,7 +18,7 @@ import pytest
 
 from mqconsole.http_limits import MAX_WEBSOCKET_MESSAGE_BYTES
 from mqconsole.paths import SOURCE_ROOT
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
 
 MIB = 1 << 20
 MAX_CONNECTIONS = 8
@@ -35,7 +36,7 @@ from mqconsole import http_limits
 from mqconsole.accounts.models import ApiToken, User
 
 call_command("migrate", verbosity=0)
-for role in ("viewer", "admin"):
+for role in ("viewer", "operator", "admin"):
     user, client = User.objects.create_user(role), Client()
     user.groups.add(Group.objects.get(name=role))
     client.force_login(user)
@@ -43,6 +44,7 @@ for role in ("viewer", "admin"):
 for scope in ("read", "operate"):
     print(ApiToken.issue(user, scope, scope, timezone.now() + timedelta(days=1))[1], flush=True)
 http_limits.REQUEST_TIMEOUT_S = 4
+http_limits.SEND_TIMEOUT_S = 2
 daphne.cli.CommandLineInterface().run(["-v", "0", "--fd", sys.argv[1], "mqconsole.asgi:application"])
 """
 """It imports ``http_limits`` only to shorten the timeout. The application has to install the limits."""
@@ -109,7 +111,10 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         ) as process:
             try:
                 assert process.stdout is not None
-                sessions = {role: process.stdout.readline().decode().strip() for role in ("viewer", "admin")}
+                sessions = {
+                    role: process.stdout.readline().decode().strip()
+                    for role in ("viewer", "operator", "admin")
+                }
                 tokens = {scope: process.stdout.readline().decode().strip() for scope in ("read", "operate")}
                 assert all(sessions.values()), (home / "web.log").read_text()
                 yield Server(listener.getsockname()[1], sessions, tokens, home / "web.log")
@@ -140,8 +145,9 @@ def test_a_huge_body_is_rejected_before_it_is_read(server: Server, role: str, is
         ("", MIB // 2, True),
         ("", MIB // 2 + 65_536, False),
         ("forged0session0key", MIB // 2 + 65_536, False),
-        ("viewer", 8 * MIB, True),
-        ("viewer", 17 * MIB, False),
+        ("viewer", MIB, False),
+        ("operator", 8 * MIB, True),
+        ("operator", 17 * MIB, False),
         ("admin", 64 * MIB, True),
     ],
 )
@@ -274,3 +280,48 @@ def test_large_responses_keep_a_connection_whose_client_reads_them(server: Serve
         for _ in range(5):
             client.request("GET", "/static/admin/js/vendor/xregexp/xregexp.js")
             assert len(client.getresponse().read()) > 256 << 10
+
+
+def test_unfinished_bodies_use_only_the_share_of_their_user(server: Server) -> None:
+    head = f"POST / HTTP/1.1\r\nCookie: sessionid={server.sessions['admin']}\r\nContent-Length: {60 * MIB}\r\n\r\n"
+    with server.connect() as first, server.connect() as second:
+        for client in (first, second):
+            client.sendall(head.encode())
+        [rejected], _, _ = select.select([first, second], [], [], WAIT_TIMEOUT_S)
+        assert rejected.recv(4096).startswith(b"HTTP/1.1 429")
+        assert server.post(MIB, role="operator")[0] == 401
+    until(lambda: server.post(40 * MIB, role="admin")[0] == 401, "the share is free again")
+
+
+def test_a_get_request_cannot_have_a_large_body(server: Server) -> None:
+    with server.connect() as client:
+        client.sendall(b"GET / HTTP/1.1\r\nContent-Length: 100000\r\n\r\n")
+        assert client.recv(4096).startswith(b"HTTP/1.1 413")
+
+
+def test_a_body_that_arrives_after_a_revocation_does_not_run(server: Server) -> None:
+    [path] = server.log.parent.rglob("*.sqlite3")
+    with server.connect() as client, closing(sqlite3.connect(path, isolation_level=None)) as database:
+        client.sendall(
+            "POST /api/v1/clusters/unknown/queues/~2F/orders/uploads HTTP/1.1\r\nHost: localhost\r\n"
+            f"Authorization: Bearer {server.tokens['operate']}\r\nContent-Length: {15 * MIB + 1}\r\n\r\n".encode()
+        )
+        client.sendall(bytes(15 * MIB))  # More than the sockets buffer, so the token has been accepted.
+        database.execute("UPDATE accounts_user SET is_active = 0")
+        try:
+            client.sendall(b"x")
+            assert client.recv(4096).startswith(b"HTTP/1.1 401")
+        finally:
+            database.execute("UPDATE accounts_user SET is_active = 1")
+
+
+@pytest.mark.parametrize("opcode", [b"\x81", b"\x89", b"\x8a"], ids=["text", "ping", "pong"])
+def test_a_flood_of_frames_closes_the_websocket(server: Server, opcode: bytes) -> None:
+    with server.connect() as client:
+        open_live_page(client, server, "audit/")
+        client.settimeout(15)  # shorter than the ping timeout
+        with suppress(ConnectionError):
+            client.sendall((opcode + b"\x80\0\0\0\0") * 2000)
+            while client.recv(65_536):
+                pass
+    assert "builtins." not in server.log.read_text(), "Twisted logged an exception"

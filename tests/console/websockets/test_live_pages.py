@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Hashable
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
@@ -482,6 +483,40 @@ def test_views_and_subscriptions_are_compared_by_identity() -> None:
     first, second = Subscription(print), Subscription(print)
     assert len({first, second}) == 2
     assert View.__hash__ is object.__hash__
+
+
+def test_the_pages_of_one_user_do_not_delay_other_users(
+    row: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub, rendered = Hub(), list[Renderer]()
+    monkeypatch.setattr("monitoring.websockets.hub._update", lambda renderer, *_: rendered.append(renderer))
+    monkeypatch.setattr("time.thread_time", lambda: len(rendered))
+    renderers = [Renderer(queue_page(row, f"quiet{number}")) for number in range(4)]
+    for user_id, renderer in zip((1, 1, 1, 2), renderers, strict=True):
+        key = (row.pk, renderer.page.url, Locale(), row.scope, row.read_scope)
+        hub._views[key] = View(key, renderer, {Subscription(print, user_id)})
+    for _ in range(3):
+        hub._render()
+    assert [renderers.index(renderer) for renderer in rendered] == [0, 3, 1, 3, 2, 3]
+
+
+@pytest.mark.usefixtures("_hosts")
+@pytest.mark.django_db(transaction=True)
+def test_a_user_gets_only_a_share_of_the_sockets(
+    viewer: Client, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mqconsole.web_budgets._sockets.capacity", 12)
+
+    async def scenario() -> None:
+        for _ in range(2):
+            async with AsyncExitStack() as stack:
+                browsers = [
+                    await stack.enter_async_context(Browser(client, QUEUE_URL))
+                    for client in [viewer] * 7 + [None]
+                ]
+                assert [browser.accepted for browser in browsers] == [True] * 6 + [False, True]
+
+    async_to_sync(scenario)()
 
 
 def test_no_page_starves_under_continuous_ticks(row: Cluster) -> None:
