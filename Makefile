@@ -9,7 +9,7 @@ IMAGE ?= mqconsole
 CONTAINER_ENGINE ?= $(if $(shell command -v docker),docker,podman)
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test pytest test-integration test-extended soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test pytest test-integration test-extended soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-http soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
@@ -141,7 +141,7 @@ SEEDS ?= 100
 # Every part runs even if an earlier one fails.
 soak:
 	@$(MAKE) --no-print-directory --keep-going SEED=$(SEED) \
-		soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-releases
+		soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-http soak-releases
 
 soak-seed:
 	@echo "soak: to reproduce this run, pass SEED=$(SEED) SEEDS=$(SEEDS)"
@@ -172,10 +172,13 @@ soak-rabbitmq: $(TRANSLATIONS) rabbitmq soak-seed
 soak-differential: $(TRANSLATIONS) rabbitmq soak-seed
 	@export DIFFERENTIAL=$(SEED):$(SEEDS) && $(PYTEST) tests/peers/test_differential.py $(PYTEST_ARGS)
 
+soak-http: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) soak-seed
+	@export HTTP_FUZZ=$(SEED):$(SEEDS) && $(PYTEST) tests/cluster/fuzz/test_apis.py $(PYTEST_ARGS)
+
 # All other tests with the "soak" marker: RabbitMQ 3.10, the migration from it to 4.2, and more fault combinations.
 soak-releases: $(TRANSLATIONS) rabbitmq
 	@sh requirements/debian.sh soak
-	@$(PYTEST) --tier soak --ignore tests/peers/chaos.py $(PYTEST_ARGS)
+	@$(PYTEST) --tier soak --ignore tests/peers/chaos.py --ignore tests/cluster/fuzz $(PYTEST_ARGS)
 
 bench: rabbitmq
 	$(BIN)/python -m tests.bench $(BENCH_ARGS)

@@ -9,6 +9,7 @@ import argparse
 import atexit
 import difflib
 import gc
+import io
 import os
 import sys
 import tempfile
@@ -149,6 +150,8 @@ def prepare_environment(command_line: Sequence[str] = ()) -> None:
     system = sys.platform
     if system != "linux":
         _fail(f"this program runs only on Linux, not on {system}. Use a Linux container or virtual machine.")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # Routing keys and headers need not be UTF-8.
     # Otherwise the interpreter collects Django's objects when it exits, which takes a quarter of a short command.
     atexit.register(gc.freeze)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")

@@ -24,7 +24,7 @@ def csv_lines(columns: Sequence[str], rows: Iterable[Mapping[str, object]]) -> I
     writer.writerow(columns)
     for row in rows:
         writer.writerow([escape_formula(_cell(row[name])) for name in columns])
-        yield buffer.getvalue()
+        yield buffer.getvalue().encode("utf-8", "backslashreplace").decode()  # Keys need not be UTF-8.
         buffer.seek(0)
         buffer.truncate()
     if text := buffer.getvalue():

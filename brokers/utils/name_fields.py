@@ -1,6 +1,6 @@
 """Model fields for text that may contain queue names, which can include any character.
 
-See ``naming.escape_nul`` for the escaping, and ``translatable`` for stored text that is translated when
+See ``naming.escape_for_storage`` for the escaping, and ``translatable`` for stored text that is translated when
 displayed.
 """
 
@@ -13,7 +13,7 @@ from django.db.models.functions import Concat, Left, StrIndex
 from django.db.models.lookups import IContains
 
 from brokers.utils import translatable
-from brokers.utils.naming import escape_nul, map_strings, unescape_nul
+from brokers.utils.naming import escape_for_storage, map_strings, unescape_stored
 
 
 def _as_builtin_field(deconstructed: Any) -> Any:
@@ -28,13 +28,13 @@ def _as_builtin_field(deconstructed: Any) -> Any:
 
 
 class _EscapedTextMixin(models.Field):
-    """Escapes NUL characters when saving and restores them when loading."""
+    """Escapes NUL characters and lone surrogates when saving and restores them when loading."""
 
     def get_prep_value(self, value: Any) -> Any:
-        return map_strings(super().get_prep_value(value), escape_nul)
+        return map_strings(super().get_prep_value(value), escape_for_storage)
 
     def from_db_value(self, value: Any, expression: object, connection: object) -> Any:
-        return map_strings(value, unescape_nul)
+        return map_strings(value, unescape_stored)
 
     def deconstruct(self) -> Any:
         return _as_builtin_field(super().deconstruct())
@@ -69,13 +69,13 @@ class EscapedJSONField(models.JSONField):
 
     def get_prep_value(self, value: Any) -> Any:
         return map_strings(
-            super().get_prep_value(value), lambda text: escape_nul(translatable.serialize(text))
+            super().get_prep_value(value), lambda text: escape_for_storage(translatable.serialize(text))
         )
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
         """Return the stored value, with translatable text in English."""
         loaded = super().from_db_value(value, expression, connection)
-        return map_strings(loaded, lambda text: translatable.deserialize(unescape_nul(text)))
+        return map_strings(loaded, lambda text: translatable.deserialize(unescape_stored(text)))
 
     def deconstruct(self) -> Any:
         return _as_builtin_field(super().deconstruct())

@@ -8,29 +8,29 @@ from hashlib import blake2b
 from typing import Any
 
 _ESCAPED = re.compile(r"~([0-9A-F]{2})")
-_UNSAFE = re.compile(r"[~/\\]")
-_ESCAPE_NUL = str.maketrans({"\0": "\u2400", "\u2400": "\ufdd0"})
-_UNESCAPE_NUL = str.maketrans({"\u2400": "\0", "\ufdd0": "\u2400"})
+_UNSAFE = re.compile(r"[~/\\\udc80-\udcff]")
+_TO_STORED = {0: 0x2400, 0x2400: 0xFDD0} | {0xD800 + offset: 0xEF000 + offset for offset in range(0x800)}
+_FROM_STORED = {stored: original for original, stored in _TO_STORED.items()}
 
 
 class NameConverter:
     """A URL path converter for arbitrary names. "/" is written as ~2F, as in .../~2F/...
 
     Percent-encoding does not work because servers decode %2F before Django sees the path. The names "." and
-    ".." are escaped too, because browsers resolve them as relative paths.
+    ".." are escaped too, because browsers resolve them as relative paths, and so are non-UTF-8 bytes.
     """
 
     regex = "[^/]+"
 
     def to_python(self, value: str) -> str:
         """Decode a path segment to a name."""
-        return _ESCAPED.sub(lambda match: chr(int(match[1], 16)), value)
+        return _ESCAPED.sub(lambda match: bytes.fromhex(match[1]).decode("utf-8", "surrogateescape"), value)
 
     def to_url(self, value: str) -> str:
         """Encode a name as a path segment. Django percent-encodes the remaining characters."""
         if value in (".", ".."):
             return value.replace(".", "~2E")
-        return _UNSAFE.sub(lambda match: f"~{ord(match[0]):02X}", value)
+        return _UNSAFE.sub(lambda match: f"~{ord(match[0]) & 0xFF:02X}", value)
 
 
 def queue_name(vhost: str, name: str) -> str:
@@ -44,18 +44,19 @@ def dom_id(*names: str) -> str:
     return f"x{digest}"
 
 
-def escape_nul(name: str) -> str:
+def escape_for_storage(name: str) -> str:
     """Escape ``name`` for storage without changing its length.
 
     PostgreSQL rejects NUL, so it is replaced with U+2400 (the symbol for NUL). A literal U+2400 becomes a
-    Unicode noncharacter, so that ``unescape_nul`` can distinguish the two.
+    Unicode noncharacter, so that ``unescape_stored`` can distinguish the two. No database stores lone surrogates,
+    which stand for bytes that are not UTF-8, so they become unassigned code points.
     """
-    return name.translate(_ESCAPE_NUL)
+    return name.translate(_TO_STORED)
 
 
-def unescape_nul(name: str) -> str:
-    """Reverse ``escape_nul``."""
-    return name.translate(_UNESCAPE_NUL)
+def unescape_stored(name: str) -> str:
+    """Reverse ``escape_for_storage``."""
+    return name.translate(_FROM_STORED)
 
 
 def map_strings(value: Any, transform: Callable[[str], str]) -> Any:

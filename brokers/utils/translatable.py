@@ -124,7 +124,7 @@ def serialize(text: str) -> str:
         return (
             english
             + SOURCE_SEPARATOR
-            + json.dumps(naming.map_strings(text.source, naming.escape_nul), separators=(",", ":"))
+            + json.dumps(naming.map_strings(text.source, naming.escape_for_storage), separators=(",", ":"))
         )
     return text + SOURCE_SEPARATOR if SOURCE_SEPARATOR in text else text
 
@@ -134,7 +134,9 @@ def deserialize(text: str) -> str:
     english, mark, source = text.rpartition(SOURCE_SEPARATOR)
     if not mark:
         return text
-    return Text(english, naming.map_strings(json.loads(source), naming.unescape_nul)) if source else english
+    return (
+        Text(english, naming.map_strings(json.loads(source), naming.unescape_stored)) if source else english
+    )
 
 
 def _from_source(source: Any) -> Text:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from brokers.adapters.types import QueueKey
-from brokers.utils.naming import escape_nul, unescape_nul
+from brokers.utils.naming import escape_for_storage, unescape_stored
 
 _SEPARATOR: Final = ": "
 
@@ -24,7 +24,7 @@ def subject_of_queue(vhost: str, name: str) -> str:
     as "%3A " and "%25", and "/" is included if the queue name contains ": ". Characters that a database could
     reject are escaped as well.
     """
-    vhost, name = escape_nul(vhost), escape_nul(name)
+    vhost, name = escape_for_storage(vhost), escape_for_storage(name)
     if vhost == "/" and _SEPARATOR not in name:
         return name
     return f"{vhost.replace('%', '%25').replace(_SEPARATOR, '%3A ')}{_SEPARATOR}{name}"
@@ -32,7 +32,7 @@ def subject_of_queue(vhost: str, name: str) -> str:
 
 def queue_of_subject(subject: str) -> QueueKey:
     """Return the virtual host and queue name. This is the inverse of ``subject_of_queue``."""
-    vhost, separator, name = unescape_nul(subject).partition(_SEPARATOR)
+    vhost, separator, name = unescape_stored(subject).partition(_SEPARATOR)
     if not separator:
         return "/", vhost
     return vhost.replace("%3A ", _SEPARATOR).replace("%25", "%"), name

@@ -15,10 +15,11 @@ from django.db.models import Model
 from django.http import HttpRequest
 from django.utils import timezone
 from ninja.security.http import HttpAuthBase
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from brokers.framework.ui.base import authorized_cluster, page_requirements
 from brokers.models import Cluster
+from brokers.utils.naming import map_strings
 from mqconsole.accounts.client_ip import client_address, network_of
 from mqconsole.accounts.mfa import needs_second_factor_setup
 from mqconsole.accounts.models import ApiToken
@@ -60,6 +61,12 @@ class ResponseSchema(BaseModel):
     """A JSON response body."""
 
     model_config = ConfigDict(from_attributes=True)
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _use_plain_strings(cls, value: object) -> object:
+        """Convert translatable text, because Pydantic rejects non-UTF-8 bytes in a subclass of ``str``."""
+        return map_strings(value, str.__str__)
 
     @classmethod
     def from_row(cls, row: Model, **values: object) -> Self:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from mqconsole.accounts.throttle import MINUTE_S
 from mqconsole.api.base import BEARER_CHALLENGE, ApiError, ResponseSchema
 
 MAX_BODY_BYTES: Final = 256 * 1024
+MAX_BODY_DEPTH: Final = 100
 MAX_REPORTED_ERRORS: Final = 5
 HANDLED_EXCEPTIONS: Final[tuple[type[Exception], ...]] = (
     ApiError,
@@ -49,6 +51,7 @@ class JsonObjectParser(Parser):
             raise _too_large()
         try:
             data = json.loads(request.body)
+            _check_storable(data)
         except (ValueError, RecursionError) as error:
             raise ApiError(
                 400, "invalid-json", f"The request body is not valid JSON: {error!s:.100}"
@@ -124,3 +127,16 @@ def _too_large() -> ApiError:
 
 def _not_an_object() -> ApiError:
     return ApiError(400, "invalid-json", "The request body must be a JSON object.")
+
+
+def _check_storable(value: object, max_depth: int = MAX_BODY_DEPTH) -> None:
+    """Raise ``ValueError`` for a JSON value that Python can parse, but that a later output would fail on."""
+    if isinstance(value, dict | list):
+        if not max_depth:
+            raise ValueError("the value is nested too deeply")
+        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+            _check_storable(item, max_depth - 1)
+    elif isinstance(value, str):
+        value.encode("utf-8", "surrogateescape")  # Other lone surrogates stand for no byte.
+    elif isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"{value} is not a finite number")

@@ -299,7 +299,7 @@ def _invalid(message: str) -> ApiError:
 def _plan(kind: OperationType[Any], cluster: Cluster, params: Parameters) -> Plan:
     try:
         return kind.plan(cluster, cluster.adapter(), params)
-    except (KeyError, ValueError, TypeError) as error:
+    except (KeyError, ValueError, TypeError, OverflowError) as error:
         raise _invalid(f"params: Invalid parameters: {error!s:.200}") from error
 
 

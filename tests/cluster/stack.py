@@ -154,11 +154,11 @@ class WebSession:
 class Stack:
     """Nodes, web, worker and beat under one supervisor, on free ports."""
 
-    def __init__(self, home: Path, command: Sequence[str] = RUN_COMMAND) -> None:
+    def __init__(self, home: Path, command: Sequence[str] = RUN_COMMAND, **env: str) -> None:
         self.home = home
         base, http = free_base_port(3), free_port()
         self.url = f"http://localhost:{http}"
-        self.run = RunProcess(home, base, http, command, MQ_ADMIN_PASSWORD=ADMIN[1])
+        self.run = RunProcess(home, base, http, command, MQ_ADMIN_PASSWORD=ADMIN[1], **env)
         self.run.wait_until_up()
         self.cluster = SupervisedCluster(home, base=base)
         self._session: WebSession | None = None

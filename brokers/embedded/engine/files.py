@@ -5,19 +5,50 @@ from __future__ import annotations
 import fcntl
 import os
 import resource
+import secrets
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 
 def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replace ``path`` with ``data`` atomically. The new content is durable when this returns."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+    with _replacing(path, mode) as file:
+        file.write(data)
+
+
+@contextmanager
+def open_output(path: Path) -> Iterator[BinaryIO]:
+    """Open the output file of a command. It is replaced atomically if the block succeeds.
+
+    Symbolic links are followed. An existing file keeps its mode and owner, and a new one is private. Pipes, devices
+    and inherited descriptors, such as ``/dev/stdout``, cannot be replaced and are written directly.
+    """
+    previous = path.stat() if path.exists() else None
+    while previous and path.is_symlink() and not path.parent.resolve().is_relative_to("/proc"):
+        path = path.parent / path.readlink()
+    if previous and not stat.S_ISREG(path.lstat().st_mode):
+        with path.open("ab") as stream:
+            yield stream
+        return
+    with _replacing(Path(os.path.realpath(path)), 0o600) as file:
+        if previous:
+            os.fchown(file.fileno(), previous.st_uid if os.geteuid() == 0 else -1, previous.st_gid)
+            os.fchmod(file.fileno(), stat.S_IMODE(previous.st_mode))
+        yield file
+
+
+@contextmanager
+def _replacing(path: Path, mode: int) -> Iterator[BinaryIO]:
+    # In a shared directory, another user could plant a link at a predictable name.
+    temporary = path.with_name(f".{path.name:.50}.{secrets.token_hex(8)}.tmp")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
+            yield file
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)

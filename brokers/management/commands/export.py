@@ -7,6 +7,9 @@ from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
+from django.core.management import CommandError
+
+from brokers.embedded.engine.files import open_output
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
 from brokers.management.common import QueueCommand, print_result, run_operation
@@ -38,8 +41,13 @@ class Command(QueueCommand):
         file = export.export_path(operation.pk)
         if operation.state == Operation.State.DONE:
             export.record_download(operation)
-            if options["output"] is not None:
-                file = Path(shutil.copyfile(file, options["output"]))
+            if (output := options["output"]) is not None:
+                try:
+                    with file.open("rb") as source, open_output(output) as target:
+                        shutil.copyfileobj(source, target)
+                except OSError as error:
+                    raise CommandError(f"Cannot copy {file} to {output}: {error.strerror}") from error
+                file = output
         print_result(self, operation, options["json"], file=str(file))
         if not options["json"]:
             self.stdout.write(str(file))

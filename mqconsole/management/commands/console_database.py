@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +14,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
+from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.supervisor import console_host
 from brokers.environment import env
 from brokers.features.backups import console_database, deletion
@@ -162,10 +162,7 @@ def _install_secret_key(manifest: Manifest, saved_key: str | None) -> None:
     path: Path = settings.MQ_HOME / "secret-key"
     # A database that was moved away to make room for this restore still needs the previous key.
     path.replace(path.with_name(f"secret-key.replaced-{datetime.now(UTC):%Y%m%d-%H%M%S}"))
-    with path.open("x", encoding="ascii") as file:
-        file.write(saved_key + "\n")
-        file.flush()
-        os.fsync(file.fileno())
+    write_atomically(path, f"{saved_key}\n".encode("ascii"))
     settings.SECRET_KEY = saved_key
 
 

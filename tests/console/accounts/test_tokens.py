@@ -237,6 +237,9 @@ def test_invalid_json_body_is_rejected(api: Callable[..., ApiClient]) -> None:
     api_client = api("operate")
     for body, content_type, status in (
         (b"{", "application/json", 400),
+        (b'{"params": {"a": 1e999}}', "application/json", 400),
+        (rb'{"params": {"\ud800": 1}}', "application/json", 400),
+        (b'{"params":' * 300 + b"1" + b"}" * 300, "application/json", 400),
         (b"[]", "application/json", 400),
         (b"[" * 100_000, "application/json", 400),
         (b'"' + b"x" * 300_000 + b'"', "application/json", 413),

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from django.db import connection
 from django.test import Client
-from django.urls import reverse
+from django.urls import resolve, reverse
 from django.utils import timezone
 
 from brokers.adapters.types import LeaderChange
@@ -15,6 +15,7 @@ from brokers.features.queues.operations import Purge
 from brokers.framework.live.page import RecentActivity
 from brokers.framework.operations.runner import confirm, run
 from brokers.models import BackupQueue, Cluster, Event, Operation
+from brokers.utils.csv_export import csv_lines
 from monitoring import heartbeats
 from monitoring.alerts import evaluation
 from monitoring.models import Alert, AlertChange, Channel, Notification, Route, Series
@@ -64,3 +65,11 @@ def test_nul_is_escaped_in_the_database_and_restored_on_read(
     assert RecentActivity(row, ("/", NUL_NAME)).operations == [operation]
     for route in (("queue", "/", NUL_NAME), ("alert", alert.pk), ("operation", operation.pk), ("alerts",)):
         assert operator.get(reverse(route[0], args=(row.slug, *route[1:]))).status_code == 200
+
+
+def test_text_that_is_not_utf_8_can_be_stored_linked_and_exported(row: Cluster) -> None:
+    text = "a\udcff"
+    Event.objects.create(cluster=row, subject=text, text=text)
+    assert Event.objects.get(subject=text).text == text
+    assert resolve(reverse("queue", args=(row.slug, "/", text))).kwargs["name"] == text
+    assert "".join(csv_lines(["key"], [{"key": text}])).split() == ["key", "a\\udcff"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from brokers.embedded.ctl.output import Message, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.files import open_output
 
 
 def _check_format(cli: Invocation) -> None:
@@ -32,10 +32,9 @@ def export_definitions(cli: Invocation) -> Message | None:
         return Message(to_json(document), document)
     try:
         # The file contains password hashes, so a new one is readable only by its owner.
-        with open(
-            path, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)
-        ) as file:
-            file.write(to_json(document))
+        with open_output(Path(path)) as file:
+            # The bytes of a binding key that is not UTF-8 become JSON escapes, which an import restores.
+            file.write(to_json(document).encode("utf-8", "backslashreplace"))
     except OSError as error:
         raise failure(ExitCode.DATA_ERROR, f"Cannot write {path}: {error.strerror}") from error
     return None

@@ -15,9 +15,9 @@ from brokers.embedded.engine.control.rows import ClientAction, Row, row_of
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_VHOST
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
-from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
+from brokers.embedded.engine.node.listeners.client_activity import MAX_NAME_CHARS, ClientActivity
+from brokers.embedded.engine.node.observers import observer
 
-MAX_NAME_CHARS: Final = 255
 API_CLIENT_NAME: Final = "HTTP API"
 TOOL_CLIENT_NAME: Final = "CLI"
 
@@ -41,8 +41,12 @@ class RecordedCalls:
         result = await self._calls.call(method, params)
         # Provisioning tools repeat their requests. A request that changed nothing is not an event.
         if command.actor and (not event.is_metadata or self._metadata.generation != generation):
-            self._activity.record_api_change(_describe(event, command, result, command.actor))
+            self._record(event, command, result, command.actor)
         return result
+
+    @observer
+    def _record(self, change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> None:
+        self._activity.record_api_change(_describe(change, command, result, actor))
 
 
 def _describe(change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> Row:

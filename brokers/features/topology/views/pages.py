@@ -284,5 +284,6 @@ def unbind_query(row: Binding) -> str:
             "destination": row.destination,
             "routing_key": row.routing_key,
             "arguments": json.dumps(dict(row.arguments), default=str),
-        }
+        },
+        errors="surrogateescape",
     )

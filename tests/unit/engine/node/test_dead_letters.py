@@ -14,12 +14,12 @@ from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.settings import resolve_settings
-from brokers.embedded.engine.core.routing.taps import ExchangeTaps
 from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
 from brokers.embedded.engine.node.queues.fences import Fences
+from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 from tests.unit.engine.metadata.support import Cluster
 
 

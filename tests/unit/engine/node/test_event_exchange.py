@@ -6,10 +6,12 @@ from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.metadata import commands
@@ -127,3 +129,25 @@ def test_binding_needs_a_monitoring_tag_unless_enabled(
             client.ok(method)
         else:
             assert "monitoring tag" in client.refused(method)
+
+
+@pytest.mark.parametrize("peer", ["127.0.0.1:5", "", "::1:5 -> ::1:5672"])
+def test_any_connection_is_reported(peer: str) -> None:
+    node = Node()
+    connection = Mock(Connection, peer=peer, user="u", mechanism="", tls=False, is_direct=True)
+    connection.configure_mock(channel_max=1, frame_max=0, heartbeat=0)
+    connection.client_properties = {str(number): "😀" * 1000 for number in range(32)}
+    node.events.connection_opened(connection, "/")
+    assert node.drain() == ["connection.created"]
+
+
+def test_a_failure_affects_neither_the_action_nor_other_events(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = Node()
+    for _ in range(7):
+        node.events.connection_closed(cast(Connection, None))
+    assert caplog.text.count("connection_closed failed") == 3
+    monkeypatch.setattr(event_exchange, "encode_bounded_header", Mock(side_effect=[KeyError, b""]))
+    node.commit(commands.set_user("u", "", ["management"]))
+    assert node.drain() == ["user.tags.set"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
@@ -27,6 +28,7 @@ from brokers.embedded.engine.node.listeners.firehose import (
     routing_key,
     trace_exchange,
 )
+from brokers.embedded.engine.node.listeners.system_publisher import MAX_HEADER_BYTES
 from tests.unit.engine.metadata.support import Client, Cluster
 
 
@@ -104,3 +106,22 @@ def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None
     target = SimpleNamespace(publish=lambda channel, tag, route, *more: published.append(route))
     firehose.target(cast(Target, target), ()).publish(channel, 0, routes[0], header, b"", False)
     assert (added[1:], published) == ([(TRACE_EXCHANGE, "publish.")], [routes[0]])
+
+
+def test_trace_message_fits_into_a_frame() -> None:
+    largest = encode_header(BasicProperties(headers={"k": "x" * 131_000}, priority=1), 0)
+    _, header = make_copy("k", join_route("e", "a"), largest, {"routed_queues": ["q" * 255] * 1000})
+    assert len(header) <= MAX_HEADER_BYTES
+    headers = decode_properties(header).headers or {}
+    assert (headers["exchange_name"], headers["properties"], headers["truncated"]) == (
+        "e",
+        {"priority": 1},
+        True,
+    )
+
+
+def test_failed_trace_does_not_fail_the_publish(cluster: Cluster) -> None:
+    target = Mock()
+    traced = Firehose("node1", cluster.metadata, Mock()).target(target, ())
+    traced.publish(cast(Channel, None), 0, join_route("", "q"), b"", b"", False)
+    target.publish.assert_called_once()

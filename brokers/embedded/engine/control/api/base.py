@@ -97,6 +97,9 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
         """Validate the parameters of a call, ignoring unknown ones. Raises ControlError ``bad-params``."""
         command = validate(params, cls)
         _check_unicode(cls.method, command)
+        if cls.event and cls.event.action in ("created", "declared", "changed"):
+            # An AMQP client or a URL could not refer to such a resource.
+            _check_unicode("name", getattr(command, "name", ""), "strict")
         return command
 
     @classmethod
@@ -121,7 +124,7 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
             ) from None
 
 
-def _check_unicode(name: str, value: object) -> None:
+def _check_unicode(name: str, value: object, errors: str = "surrogateescape") -> None:
     """Reject the surrogates that stand for no byte. JSON can carry them, but the log and AMQP cannot."""
     if isinstance(value, Struct):
         for field, item in zip(value.__struct_encode_fields__, structs.astuple(value), strict=True):
@@ -131,7 +134,7 @@ def _check_unicode(name: str, value: object) -> None:
             _check_unicode(name, item)
     elif isinstance(value, str) and not value.isascii():
         try:
-            value.encode("utf-8", "surrogateescape")
+            value.encode("utf-8", errors)
         except UnicodeEncodeError:
             raise bad_params(f"{name!r} must be a valid Unicode string, not {value!r:.200}") from None
 

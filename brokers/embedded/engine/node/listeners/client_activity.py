@@ -14,11 +14,13 @@ from brokers.embedded.engine.core.client import (
     ReplyCallback,
 )
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
+from brokers.embedded.engine.node.observers import observer
 
 MAX_ENTRIES: Final = 500
 """Number of recent actions retained. The limit applies separately to queue actions and consumer actions."""
 MAX_API_CHANGES: Final = 5000
 """Number of recent changes through the HTTP API that are retained until the console collects them."""
+MAX_NAME_CHARS: Final = 255
 DEDUPLICATION_WINDOW_S: Final = 60.0
 """A repeated action of a client is not recorded within this time. Some clients resubscribe for every message."""
 
@@ -84,6 +86,7 @@ class ClientActivity:
 
         return on_finished
 
+    @observer
     def record(
         self, action: QueueAction, connection: ClientConnection, queue: QueueInfo, messages: int | None = None
     ) -> None:
@@ -105,7 +108,7 @@ class ClientActivity:
             queue=queue.name,
             user=connection.user,
             peer=peer,
-            name=name if isinstance(name, str) else "",
+            name=name[:MAX_NAME_CHARS] if isinstance(name, str) else "",
             messages=messages,
         )
         entries.move_to_end(key)

@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.limits import TimeSlice
-from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.commands import Command
@@ -32,14 +32,13 @@ from brokers.embedded.engine.node.listeners.event_headers import (
     pid,
     socket_headers,
 )
-from brokers.embedded.engine.node.listeners.system_publisher import SystemPublisher
+from brokers.embedded.engine.node.listeners.system_publisher import SystemPublisher, encode_bounded_header
+from brokers.embedded.engine.node.observers import observer
 
 MAX_PENDING = 50_000
 """Maximum number of client events and metadata commands that wait to be published. Later ones are dropped."""
 MAX_TEXT_LENGTH = 255
 """Unauthenticated clients choose the user name in a login event, so it is truncated."""
-MAX_HEADER_BYTES = 64 << 10
-"""Larger events are dropped: clients close their connection if a header exceeds the usual frame size."""
 PERSISTENT = 2
 
 _log = logging.getLogger(__name__)
@@ -76,7 +75,7 @@ class EventExchange:
         self._pending: deque[tuple[int, Iterator[BrokerEvent]]] = deque()
         """Timestamps and events. A command's events are built lazily, because it can delete thousands of queues."""
         self._alarms: frozenset[str] = frozenset()
-        self._reported_problems: set[str] = set()
+        self._has_reported_backlog = False
 
     @property
     def is_bound(self) -> bool:
@@ -87,12 +86,14 @@ class EventExchange:
 
     # -- the cluster ----------------------------------------------------------------------------------
 
+    @observer
     def command_applied(self, command: Command, result: Result) -> None:
         """Report a successful metadata command that this node proposed."""
         if self.is_bound and command.get("vhost") != CONSOLE_VHOST:
             names = {node.id: node.name for node in self._metadata.state.nodes.values()}
             self._enqueue(change_events(command, result, names))
 
+    @observer
     def report_alarms(self, active: frozenset[str]) -> None:
         """Report how this node's ``active`` resource alarms have changed since the last call."""
         before, self._alarms = self._alarms, active
@@ -103,6 +104,7 @@ class EventExchange:
 
     # -- clients --------------------------------------------------------------------------------------
 
+    @observer
     def login_checked(self, connection: Connection, user: str, error: AmqpError | None) -> None:
         if not self.is_bound or user == CONSOLE_USER:
             return
@@ -116,10 +118,11 @@ class EventExchange:
         else:
             self._emit("user.authentication.failure", headers | {"error": error.text[:MAX_TEXT_LENGTH]})
 
+    @observer
     def connection_opened(self, connection: Connection, vhost: str) -> None:
         if self._is_reported(connection):
             details = {
-                "type": "network",
+                "type": "direct" if connection.is_direct else "network",
                 "vhost": vhost,
                 "user": connection.user,
                 ACTOR: connection.user,
@@ -132,10 +135,12 @@ class EventExchange:
                 "connection.created", self._connection(connection) | socket_headers(connection) | details
             )
 
+    @observer
     def connection_closed(self, connection: Connection) -> None:
         if self._is_reported(connection):
             self._emit("connection.closed", self._connection(connection))
 
+    @observer
     def channel_opened(self, channel: Channel) -> None:
         connection = channel.connection
         if self._is_reported(connection):
@@ -150,11 +155,13 @@ class EventExchange:
             }
             self._emit("channel.created", headers)
 
+    @observer
     def channel_closed(self, channel: Channel, consumer_count: int) -> None:
         if self._is_reported(channel.connection):
             headers = {"pid": self._channel_pid(channel), "consumer_count": consumer_count}
             self._emit("channel.closed", headers | {ACTOR: channel.connection.user})
 
+    @observer
     def consumer_started(self, consumer: Consumer) -> None:
         if self._is_reported(consumer.channel.connection):
             details = {
@@ -165,6 +172,7 @@ class EventExchange:
             }
             self._emit("consumer.created", self._consumer(consumer) | details)
 
+    @observer
     def consumer_stopped(self, consumer: Consumer) -> None:
         if self._is_reported(consumer.channel.connection):
             self._emit("consumer.deleted", self._consumer(consumer))
@@ -201,7 +209,9 @@ class EventExchange:
 
     def _enqueue(self, events: Iterable[BrokerEvent]) -> None:
         if len(self._pending) >= MAX_PENDING:
-            self._warn_once("backlog", f"more than {MAX_PENDING} are waiting to be published")
+            if not self._has_reported_backlog:
+                self._has_reported_backlog = True
+                _log.warning("the event exchange drops events: more than %d are waiting", MAX_PENDING)
             return
         if not self._pending:
             self._slice.defer(self._publish_pending, self)
@@ -211,39 +221,29 @@ class EventExchange:
     def _publish_pending(self) -> None:
         """Publish events in order until the time slice is over, and defer the rest."""
         while self._pending:
-            timestamp_ms, events = self._pending[0]
-            event = next(events, None)
-            if event is None:
-                self._pending.popleft()
-                continue
-            key, headers = event
-            # A node's failure deletes the transient queues of all virtual hosts with one command.
-            if headers.get("vhost") != CONSOLE_VHOST:
-                self._publisher.publish(
-                    self._metadata.state.default_vhost, key, self._encode(key, headers, timestamp_ms)
-                )
+            self._publish_next()
             if self._slice.is_over:
                 self._slice.defer(self._publish_pending, self)
                 return
 
-    def _encode(self, key: str, headers: Headers, timestamp_ms: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the event's content header and empty body, unless AMQP cannot carry its headers."""
-        properties = BasicProperties(
-            headers={**headers, "timestamp_in_ms": timestamp_ms},
-            delivery_mode=PERSISTENT,
-            timestamp=Timestamp(timestamp_ms // 1000),
-        )
-        try:
-            header = encode_header(properties, 0)
-        except ValueError as error:
-            self._warn_once("encoding", f"the headers of a {key} event cannot be encoded: {error}")
+    @observer
+    def _publish_next(self) -> None:
+        timestamp_ms, events = self._pending[0]
+        event = next(events, None)
+        if event is None:
+            self._pending.popleft()
             return
-        if len(header) > MAX_HEADER_BYTES:
-            self._warn_once("size", f"the headers of a {key} event exceed {MAX_HEADER_BYTES} bytes")
-        else:
-            yield header, b""
+        key, headers = event
+        # A node's failure deletes the transient queues of all virtual hosts with one command.
+        if headers.get("vhost") != CONSOLE_VHOST:
+            self._publisher.publish(self._metadata.state.default_vhost, key, _encode(headers, timestamp_ms))
 
-    def _warn_once(self, problem: str, reason: str) -> None:
-        if problem not in self._reported_problems:
-            self._reported_problems.add(problem)
-            _log.warning("the event exchange drops events: %s", reason)
+
+def _encode(headers: Headers, timestamp_ms: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the event's content header and empty body. An event that matches no binding is never encoded."""
+    properties = BasicProperties(
+        headers={**headers, "timestamp_in_ms": timestamp_ms},
+        delivery_mode=PERSISTENT,
+        timestamp=Timestamp(timestamp_ms // 1000),
+    )
+    yield encode_bounded_header(properties, 0), b""

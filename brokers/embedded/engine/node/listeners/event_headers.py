@@ -65,8 +65,8 @@ def _split_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     try:
         packed = ip_address(host).packed
-    except ValueError:  # The socket closed before its address was read.
-        return "unknown", int(port)
+    except ValueError:  # The connection is direct, or its socket closed before the address was read.
+        return "unknown", 0
     width = 1 if len(packed) == 4 else 2
     numbers = (int.from_bytes(packed[at : at + width], "big") for at in range(0, len(packed), width))
     return f"{{{','.join(map(str, numbers))}}}", int(port)
@@ -74,7 +74,8 @@ def _split_address(address: str) -> tuple[str, int]:
 
 def socket_headers(connection: Connection) -> Headers:
     """Return the headers that login events and ``connection.created`` share."""
-    (peer_host, peer_port), (host, port) = map(_split_address, connection.peer.split(" -> "))
+    remote, _, local = connection.peer.partition(" -> ")
+    (peer_host, peer_port), (host, port) = _split_address(remote), _split_address(local)
     return {
         "auth_mechanism": connection.mechanism,
         "host": host,

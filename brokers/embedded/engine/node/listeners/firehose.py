@@ -9,19 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields
 
-from brokers.embedded.engine.core.amqp.properties import (
-    BasicProperties,
-    body_size,
-    decode_properties,
-    encode_header,
-)
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, body_size, decode_properties
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Target
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, Exchange, QueueInfo
 from brokers.embedded.engine.core.routing.router import sender_routes
 from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.node.listeners.system_publisher import SystemPublisher
+from brokers.embedded.engine.node.listeners.system_publisher import SystemPublisher, encode_bounded_header
+from brokers.embedded.engine.node.observers import observer
 
 TRACE_EXCHANGE = "amq.rabbitmq.trace"
 
@@ -56,13 +52,7 @@ def make_copy(key: str, route: bytes, header: bytes, context: Mapping[str, objec
         "properties": present,
         **context,
     }
-    size = body_size(header)
-    try:
-        copied = encode_header(BasicProperties(headers=headers), size)
-    except ValueError:
-        # Headers that are already nested to the maximum depth do not fit into another table.
-        del present["headers"]
-        copied = encode_header(BasicProperties(headers=headers), size)
+    copied = encode_bounded_header(BasicProperties(headers=headers), body_size(header))
     return join_route(TRACE_EXCHANGE, key), copied
 
 
@@ -86,6 +76,7 @@ class Firehose:
         routed_queues = [queue.name for queue in queues if queue.type != DELAY_QUEUE]
         return CopyingTarget(target, self, routed_queues)
 
+    @observer
     def published(
         self, channel: ClientChannel, routed_queues: list[str], route: bytes, header: bytes, body: bytes
     ) -> None:
@@ -93,6 +84,7 @@ class Firehose:
         context = self._context(channel) | {"routed_queues": routed_queues}
         self._publish(channel, "publish", split_route(route)[0], [(route, header, body, context)])
 
+    @observer
     def delivered(self, consumer: ClientConsumer, batch: Sequence[Delivery]) -> None:
         """Trace a batch of deliveries."""
         channel = consumer.channel

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
 
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -17,6 +22,10 @@ from brokers.embedded.engine.core.routing.router import static_route
 from brokers.embedded.engine.core.session.link import QueueLink
 
 MAX_CACHED_ROUTES = 1024
+MAX_HEADER_BYTES = 64 << 10
+"""Clients close their connection if a content header exceeds the usual frame size."""
+MAX_TRUNCATED_ITEMS = 16
+MAX_TRUNCATED_ITEM_BYTES = 1024
 
 _log = logging.getLogger(__name__)
 
@@ -80,3 +89,34 @@ class SystemPublisher:
             self._routes[cache_key] = ()
             self._routes[cache_key] = static_route(vhost, self._exchange, key, budget)
         return self._routes[cache_key]
+
+
+def encode_bounded_header(properties: BasicProperties, body_size: int) -> bytes:
+    """Encode a content header. Headers that are too large or too deeply nested are truncated.
+
+    Clients choose these values, so dropping the message instead would let them hide their actions.
+    """
+    with suppress(ValueError):
+        if len(header := encode_header(properties, body_size)) <= MAX_HEADER_BYTES:
+            return header
+    headers = {name: _truncate(value) for name, value in (properties.headers or {}).items()}
+    return encode_header(replace(properties, headers=headers | {"truncated": True}), body_size)
+
+
+def _truncate(value: object) -> object:
+    match value:
+        case str():
+            return value[:MAX_TRUNCATED_ITEM_BYTES]
+        case list():
+            return [item for item in value[:MAX_TRUNCATED_ITEMS] if _is_small([item])]
+        case dict():
+            entries = islice(value.items(), MAX_TRUNCATED_ITEMS)
+            return {name: item for name, item in entries if _is_small({name: item})}
+    return value
+
+
+def _is_small(value: object) -> bool:
+    try:
+        return len(encode_field("", value)) <= MAX_TRUNCATED_ITEM_BYTES
+    except ValueError:
+        return False

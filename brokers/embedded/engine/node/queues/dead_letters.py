@@ -23,13 +23,13 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInf
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route
-from brokers.embedded.engine.core.routing.taps import ExchangeTaps
 from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.forwarder import Forwarder
+from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 
 RETRY_DELAY_MS = 1_000
 """Delay before a rejected or unroutable dead letter is retried, if the queue's strategy requires a retry."""

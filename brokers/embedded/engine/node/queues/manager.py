@@ -27,7 +27,6 @@ from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.embedded.engine.core.raft.types import Role, RoleChange
-from brokers.embedded.engine.core.routing.taps import ExchangeTaps
 from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.core.session.codec import decode, encode
 from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
@@ -45,6 +44,7 @@ from brokers.embedded.engine.node.queues.replicas import (
     QueueReplica,
     TransientReplica,
 )
+from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from brokers.embedded.engine.core.messages.sampling import Sampler
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
+from brokers.embedded.engine.node.observers import observer
 
 
 class ExchangeTaps:
@@ -36,14 +37,17 @@ class ExchangeTaps:
         self, vhost: VHost, route: bytes, header: bytes, body: bytes, extra_keys: Sequence[str] = ()
     ) -> None:
         """Offer a message that the broker itself publishes to an exchange, such as a dead letter."""
-        if vhost.name not in self.by_vhost:
-            return
+        if vhost.name in self.by_vhost:
+            self._offer(vhost, route, header, body, extra_keys)
+
+    @observer
+    def _offer(self, vhost: VHost, route: bytes, header: bytes, body: bytes, keys: Sequence[str]) -> None:
         exchange, key = split_route(route)
         if exchange not in vhost.exchanges:
             return
         visited = {exchange}
         # The publisher routes the message too, and reports an exceeded limit.
         with suppress(WorkLimitExceeded):
-            find_queues(vhost, exchange, key, lazy_headers(header), extra_keys, visited=visited)
+            find_queues(vhost, exchange, key, lazy_headers(header), keys, visited=visited)
         for sampler in self.samplers(vhost.name, visited):
             sampler.offer(route, header, body)

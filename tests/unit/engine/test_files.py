@@ -1,0 +1,46 @@
+"""The output files of commands."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from brokers.embedded.engine.files import open_output
+
+
+def write(path: Path, *parts: str) -> None:
+    with open_output(path) as file:
+        file.writelines(part.encode() for part in parts)
+
+
+def test_failure_keeps_the_previous_file(tmp_path: Path) -> None:
+    path = tmp_path / ("x" * 255)
+    write(path, "old")
+    with pytest.raises(UnicodeEncodeError):
+        write(path, "new", "\udcff")
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["old"]
+
+
+def test_links_and_modes_are_kept(tmp_path: Path) -> None:
+    link, path = tmp_path / "link", tmp_path / "file"
+    link.symlink_to("file")
+    write(link, "old")
+    assert path.stat().st_mode & 0o777 == 0o600
+    path.chmod(0o664)
+    write(link, "new")
+    assert (link.is_symlink(), path.read_text(), path.stat().st_mode & 0o777) == (True, "new", 0o664)
+
+
+def test_redirected_standard_output_is_not_replaced(capfd: pytest.CaptureFixture[str]) -> None:
+    os.write(1, b"old ")
+    write(Path("/dev/stdout"), "new")
+    assert capfd.readouterr().out == "old new"
+
+
+def test_named_pipe_is_not_replaced(tmp_path: Path) -> None:
+    os.mkfifo(path := tmp_path / "pipe")
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK)) as reader:
+        write(path, "new")
+        assert reader.read() == "new"
