@@ -92,7 +92,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != selected])
     folders = list(FOLDER_TIERS)
+    # The files that share a cluster run together, because an idle cluster uses a tenth of a core.
+    sharing = {item.path for item in items if "_reusable_clusters" in getattr(item, "fixturenames", ())}
     items[:] = sorted(
         (item for item in items if tier_of(item) == selected),
-        key=lambda item: folders.index(_folder_of(item.path, config)),
+        key=lambda item: (folders.index(_folder_of(item.path, config)), item.path in sharing),
     )

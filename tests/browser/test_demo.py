@@ -21,6 +21,8 @@ from tests.browser.clicks import at_most_clicks
 from tests.cluster.stack import ADMIN, Stack
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
@@ -132,7 +134,6 @@ def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     )
 
 
-@pytest.mark.extended
 def test_bad_deployment_opens_the_breaker_and_recovers(stack: Stack, overview: Page) -> None:
     page = overview
     with at_most_clicks(page, 2):

@@ -1,15 +1,15 @@
 """Builds the product image, and stand-ins for the public images, which test machines cannot pull.
 
-Images are kept in one store in the virtual environment, and tagged with a digest of their sources. All workers and
-later sessions share them. Builds use the host's network, to reach the package indexes.
+Images are kept in one store in the user's cache, and tagged with a digest of their sources. All workers and
+checkouts share them. Builds use the host's network, to reach the package indexes.
 """
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import ssl
-import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -21,7 +21,9 @@ from mqconsole.paths import SOURCE_ROOT
 from tests.containers.podman import Argument, Podman, execute
 from tests.prerequisites import require_program
 
-CACHE_DIR: Final = Path(sys.prefix).resolve() / "containers"
+CACHE_DIR: Final = (
+    Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve() / "mqconsole-images"
+)
 IMAGE_STORE: Final = CACHE_DIR / "storage"
 STAND_INS_DIR: Final = Path(__file__).parent / "stand_ins"
 DOCKERFILE: Final = SOURCE_ROOT / "deploy" / "Dockerfile"
@@ -68,7 +70,7 @@ def image_store() -> Path:
 
 
 def _builder() -> Podman:
-    CACHE_DIR.mkdir(exist_ok=True)
+    CACHE_DIR.mkdir(parents=True, exist_ok=True)
     # Podman limits the length of this path. Its contents must not outlive a reboot.
     return Podman(CACHE_DIR, options=[f"--runroot=/run/mq-images-{_digest(str(CACHE_DIR), [])}"])
 
