@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import pairwise
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from django.utils.functional import Promise
 from pydantic import Field
@@ -111,25 +111,27 @@ def validation_errors(periods: Mapping[str, timedelta]) -> Iterator[str]:
             }
 
 
+Seconds = Annotated[NonNegativeInt, Field(le=10**13)]
+"""A period that ``timedelta`` can represent. The plan checks the range of each kind."""
+
+
 class RetentionParameters(Parameters):
-    samples_1s: NonNegativeInt | None = Field(
+    samples_1s: Seconds | None = Field(
         default=None, description="Retention of metrics at 1-second resolution, in seconds."
     )
-    samples_10s: NonNegativeInt | None = Field(
+    samples_10s: Seconds | None = Field(
         default=None, description="Retention of metrics at 10-second resolution, in seconds."
     )
-    samples_1m: NonNegativeInt | None = Field(
+    samples_1m: Seconds | None = Field(
         default=None, description="Retention of metrics at 1-minute resolution, in seconds."
     )
-    samples_10m: NonNegativeInt | None = Field(
+    samples_10m: Seconds | None = Field(
         default=None, description="Retention of metrics at 10-minute resolution, in seconds."
     )
-    exports: NonNegativeInt | None = Field(
+    exports: Seconds | None = Field(
         default=None, description="Retention of message export files, in seconds."
     )
-    events: NonNegativeInt | None = Field(
-        default=None, description="Retention of resolved problems, in seconds."
-    )
+    events: Seconds | None = Field(default=None, description="Retention of resolved problems, in seconds.")
 
     def changes(self) -> dict[str, int]:
         """Return the retention periods that were given, in seconds, by the keys of ``RULES``."""

@@ -225,6 +225,7 @@ def test_destructive_operation_requires_reauthentication(api: Callable[..., ApiC
         FAILOVER | {"reason": 3}, FAILOVER | {"reason": "x" * 301}, FAILOVER | {"rate": -1},
         FAILOVER | {"dry_run": "no"}, {"type": "replay", "params": {"vhost": "/", "name": "hello", "first": -1}},
         {"type": "discard", "params": {"vhost": "/", "name": "hello", "positions": ["1"]}},
+        {"type": "set-retention", "params": {"events": 2**63}},
     ],
 )  # fmt: skip
 def test_invalid_input_returns_422(api: Callable[..., ApiClient], data: dict[str, Any]) -> None:
