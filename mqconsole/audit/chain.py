@@ -173,7 +173,7 @@ def verify(path: Path | None = None) -> Verification:
     with read_snapshot():
         states = _verify_events(verification, heads)
         _compare_head(verification)
-        _compare_operations(verification, states)
+        _verify_operations_against_events(verification, states)
     return verification
 
 
@@ -222,7 +222,9 @@ def _compare_head(verification: Verification) -> None:
         )
 
 
-def _compare_operations(verification: Verification, states: Mapping[int, tuple[str, dict[str, Any]]]) -> None:
+def _verify_operations_against_events(
+    verification: Verification, states: Mapping[int, tuple[str, dict[str, Any]]]
+) -> None:
     unmatched = dict(states)
     rows = Operation.objects.select_related("created_by", "cluster").iterator(chunk_size=2000)
     for row in rows:

@@ -151,14 +151,14 @@ def ignores_missing_initial_snapshot(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("partition", "compact")
 def snapshots_state_older_than_incoming_snapshot(patch: pytest.MonkeyPatch) -> None:
-    original = Group.make_snapshot
+    original = Group.create_snapshot
 
-    def make_snapshot(self: Group, index: int, state: bytes, keep_from: int) -> Snapshot | None:
+    def create_snapshot(self: Group, index: int, state: bytes, keep_from: int) -> Snapshot | None:
         if index < self.log.snapshot_index:
             return Snapshot(self.id, index, self.log.snapshot_term, b"", state, keep_from)
         return original(self, index, state, keep_from)
 
-    patch.setattr(Group, "make_snapshot", make_snapshot)
+    patch.setattr(Group, "create_snapshot", create_snapshot)
 
 
 @mutation(first=51)

@@ -155,7 +155,7 @@ class Node:
 
     def _save_snapshot(self, group: int, state: bytes, keep_from: int) -> None:
         machine = self.machines[group]
-        snapshot = self.multi.make_snapshot(group, machine.applied, state, keep_from)
+        snapshot = self.multi.create_snapshot(group, machine.applied, state, keep_from)
         if snapshot is None:
             return
         self.disk.append(0, [snapshot])

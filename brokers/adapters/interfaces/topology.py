@@ -26,7 +26,7 @@ from brokers.embedded.engine.control.definition_rows import RoutingStep as Routi
 from brokers.embedded.engine.control.definition_rows import Setting as Setting
 from brokers.embedded.engine.core.metadata.topology import RESERVED_PREFIX as RESERVED_PREFIX
 from brokers.embedded.engine.core.queue.settings import Overflow as Overflow
-from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE as DELAYED_MESSAGE
+from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE as DELAYED_EXCHANGE_TYPE
 
 
 class Topology(ABC):

@@ -50,7 +50,7 @@ from brokers.embedded.engine.control.definitions import (
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.entries import message_prefix, split_messages
-from brokers.embedded.engine.core.queue.restore import RESTORED_FROM, encode_source_field
+from brokers.embedded.engine.core.queue.restore import RESTORED_FROM, encode_restored_from_field
 from brokers.utils.translatable import gettext as _
 
 DEFINITIONS_TIMEOUT_S: Final = 60.0
@@ -239,7 +239,7 @@ class RabbitMQContent(Content):
         try:
             client.enable_confirms()
             for position, header, body in _iter_messages(data):
-                field = encode_source_field(mark or place.origin, position)
+                field = encode_restored_from_field(mark or place.origin, position)
                 header = rewrite_header(
                     self._publisher.prepare(header, len(body)), {RESTORED_FROM: field}, DEDUPLICATION_HEADERS
                 )

@@ -18,7 +18,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     ResourceKind,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
-from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE, DELAYED_TYPE
+from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, DELAYED_TYPE
 
 STANDARD_EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 """The exchange types whose routing is defined by AMQP."""
@@ -39,7 +39,7 @@ def build_vhost_model(
         if row["name"]:
             exchange = Exchange(name, row["name"], row["type"], arguments=as_table(row.get("arguments")))
             vhost.add_exchange(exchange)
-            if exchange.type == DELAYED_MESSAGE:
+            if exchange.type == DELAYED_EXCHANGE_TYPE:
                 vhost.add_queue(_queue({"name": exchange.name, "type": DELAY_QUEUE}, name))
     for row in queues:
         vhost.add_queue(_queue(row, name))
@@ -73,7 +73,7 @@ def unpredictable_exchange_type(vhost: VHost, exchange: str) -> str:
     if model_exchange is None:
         return ""
     exchange_type = model_exchange.type
-    if exchange_type == DELAYED_MESSAGE:
+    if exchange_type == DELAYED_EXCHANGE_TYPE:
         exchange_type = str(model_exchange.arguments.get(DELAYED_TYPE))
     return "" if exchange_type in STANDARD_EXCHANGE_TYPES else exchange_type
 

@@ -11,7 +11,7 @@ from brokers import models
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import MessageSelector
-from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Binding, Exchange, Policy
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, Exchange, Policy
 from brokers.adapters.listing import Query, all_rows
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
 from brokers.framework.operations.base import (
@@ -214,7 +214,7 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
         ]
         warnings = _dependency_warnings(cluster, vhost, name)
         if (
-            exchange.type == DELAYED_MESSAGE
+            exchange.type == DELAYED_EXCHANGE_TYPE
             and (lost := cluster.messages().delayed_summary((vhost, name)).messages) != 0
         ):
             basis["waiting"] = True

@@ -28,14 +28,14 @@ def node_with_lost_disk_votes() -> None:
 def follower_snapshots_during_snapshot_install() -> None:
     from brokers.embedded.engine.core.raft.group import Group
 
-    original = Group.make_snapshot
+    original = Group.create_snapshot
 
-    def make_snapshot(group: Group, index: int, state: bytes, keep_from: int) -> Any:
+    def create_snapshot(group: Group, index: int, state: bytes, keep_from: int) -> Any:
         if index < group.log.snapshot_index:
             raise ValueError(f"a snapshot at {index} is older than the last one")
         return original(group, index, state, keep_from)
 
-    patch_attributes(Group, {"make_snapshot": make_snapshot})
+    patch_attributes(Group, {"create_snapshot": create_snapshot})
 
 
 @bug

@@ -17,7 +17,7 @@ NOW = 1_800_000_000.0
 READY = rule("s", "queue", "ready", threshold=10, clear_threshold=5)
 
 
-def make_snapshot(
+def create_snapshot(
     is_reachable: bool = True, hidden: Collection[str] = (), **queues: Mapping[str, float]
 ) -> MetricsSnapshot:
     return MetricsSnapshot(
@@ -38,7 +38,7 @@ def growing_history(spec: Rule, names: Collection[str]) -> dict[str, Points]:
 
 
 def test_findings_cover_matching_subjects_and_open_alerts() -> None:
-    state = make_snapshot(a={"ready": 11.0}, b={"ready": 7.0}, c={"ready": 7.0}, d={"ready": 1.0})
+    state = create_snapshot(a={"ready": 11.0}, b={"ready": 7.0}, c={"ready": 7.0}, d={"ready": 1.0})
     findings = evaluate(READY, state, OpenAlerts(firing={"b", "d"}), no_history)
     assert findings == [Finding("a", 11.0, True), Finding("b", 7.0, True), Finding("d", 1.0, False)]
 
@@ -46,30 +46,30 @@ def test_findings_cover_matching_subjects_and_open_alerts() -> None:
 def test_findings_are_unknown_when_cluster_is_unreachable() -> None:
     findings = evaluate(
         READY,
-        make_snapshot(is_reachable=False, a={"ready": 11.0}),
+        create_snapshot(is_reachable=False, a={"ready": 11.0}),
         OpenAlerts(firing={"a"}, pending={"b"}),
         no_history,
     )
     assert findings == [Finding("a", None, None), Finding("b", None, None)]
     unreachable_rule = rule("s", "cluster", "reachable", comparison="below", threshold=1)
-    assert evaluate(unreachable_rule, make_snapshot(is_reachable=False), OpenAlerts(), no_history) == [
+    assert evaluate(unreachable_rule, create_snapshot(is_reachable=False), OpenAlerts(), no_history) == [
         Finding("", 0.0, True)
     ]
 
 
 def test_deleted_queue_is_gone_and_leaderless_queue_is_unknown() -> None:
-    state = make_snapshot(b={"ready": 0.0, "has_leader": 0.0})
+    state = create_snapshot(b={"ready": 0.0, "has_leader": 0.0})
     findings = evaluate(READY, state, OpenAlerts(firing=("a", "b")), no_history)
     assert findings == [Finding("a", None, False, is_deleted=True), Finding("b", None, None)]
 
 
 def test_missing_metric_is_false_unless_it_is_unavailable() -> None:
     age_rule = rule("s", "queue", "oldest_age", threshold=10)
-    assert evaluate(age_rule, make_snapshot(a={"ready": 0.0}), OpenAlerts(firing={"a"}), no_history) == [
+    assert evaluate(age_rule, create_snapshot(a={"ready": 0.0}), OpenAlerts(firing={"a"}), no_history) == [
         Finding("a", None, False)
     ]
     assert evaluate(
-        age_rule, make_snapshot(a={}, hidden=("oldest_age",)), OpenAlerts(firing={"a"}), no_history
+        age_rule, create_snapshot(a={}, hidden=("oldest_age",)), OpenAlerts(firing={"a"}), no_history
     ) == [Finding("a", None, None)]
 
 
@@ -87,7 +87,7 @@ def test_history_is_loaded_only_for_candidate_subjects() -> None:
         requested.extend(names)
         return growing_history(spec, names)
 
-    state = make_snapshot(
+    state = create_snapshot(
         empty={"ready": 0.0, "wait": 0.0},
         served={"ready": 5.0, "wait": 1.0},
         left={"ready": 5.0, "wait": 900.0},
@@ -100,7 +100,7 @@ def test_history_is_loaded_only_for_candidate_subjects() -> None:
 
 def test_no_history_is_unknown() -> None:
     spec = BUILTIN_RULES["queue-growing"].rule
-    state = make_snapshot(left={"ready": 5.0, "wait": 900.0})
+    state = create_snapshot(left={"ready": 5.0, "wait": 900.0})
     assert evaluate(spec, state, OpenAlerts(firing={"left"}), no_history) == [Finding("left", None, None)]
 
 
@@ -110,7 +110,7 @@ def test_absence() -> None:
     def last_sampled(seconds: float) -> dict[str, Points]:
         return {"a": Points([NOW - seconds, NOW - seconds + 1], [1.0, None])}
 
-    state = make_snapshot(a={"ready": 1.0}, b={"utilisation": 0.5})
+    state = create_snapshot(a={"ready": 1.0}, b={"utilisation": 0.5})
     holding = evaluate(spec, state, OpenAlerts(), lambda spec, names: last_sampled(90))
     assert holding == [Finding("named", None, True), Finding("a", 90.0, True)]
     assert not evaluate(spec, state, OpenAlerts(), lambda spec, names: last_sampled(30))[1].is_met
@@ -143,7 +143,7 @@ def test_pause_suspends_backlog_rules_but_not_the_limit_forecast(
     flag: str, slug: str, consumers: float, is_suspended: bool
 ) -> None:
     values = {"ready": 20.0, "wait": 900.0, "oldest_age": 7200.0, "limit_share": 0.9, "consumers": consumers}
-    state = make_snapshot(flowing={**values, flag: 0.0}, stopped={**values, flag: 1.0})
+    state = create_snapshot(flowing={**values, flag: 0.0}, stopped={**values, flag: 1.0})
     findings = evaluate(BUILTIN_RULES[slug].rule, state, OpenAlerts(firing={"stopped"}), growing_history)
     assert {finding.subject: finding.is_met for finding in findings} == {
         "flowing": True,
@@ -152,7 +152,7 @@ def test_pause_suspends_backlog_rules_but_not_the_limit_forecast(
 
 
 def test_forgotten_pause_resolves_when_the_queue_is_resumed() -> None:
-    state = make_snapshot(
+    state = create_snapshot(
         forgotten={"ready": 1.0, "paused_indefinitely": 1.0},
         timed={"ready": 1.0, "paused_indefinitely": 0.0},
         resumed={"ready": 1.0},

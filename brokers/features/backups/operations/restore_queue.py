@@ -119,7 +119,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         )
         warnings = (
             _(
-                "Messages that were published after the point in time are not restored. Those settled after it are."
+                "Only messages that were in the queue at that time are restored, even if they were settled later."
             ),
             *recovery_warnings(row, source.archive, point, is_whole_cluster=False),
             *target_warnings([source.saved], NO_RENAMING, existing),

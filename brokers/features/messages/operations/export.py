@@ -171,7 +171,9 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
             yield _("The export file cannot be read: %s.") % error.strerror
             return
         if (lines, length) != (result["done"], result["bytes"]):
-            yield _("The export file is damaged: it has %(lines)s lines for %(messages)s. Export again.") % {
+            yield _(
+                "The export file is damaged: its size is wrong (%(lines)s lines, %(messages)s). Export again."
+            ) % {
                 "lines": f"{lines:,}",
                 "messages": plurals.messages(result["done"]),
             }

@@ -14,7 +14,13 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.messages import DelayedSummary
-from brokers.adapters.interfaces.topology import DELAYED_MESSAGE, Binding, Exchange, Policy, RoutingResult
+from brokers.adapters.interfaces.topology import (
+    DELAYED_EXCHANGE_TYPE,
+    Binding,
+    Exchange,
+    Policy,
+    RoutingResult,
+)
 from brokers.adapters.listing import Listing, Query
 from brokers.features.topology.views.traffic import traffic_context
 from brokers.framework.live import topology_graph
@@ -249,7 +255,7 @@ class ExchangePage(GraphPage):
             return None
         outgoing = topology.bindings(self.vhost, source=name, query=query)
         incoming = topology.bindings(self.vhost, destination=("exchange", name), query=query)
-        is_delayed = exchange.type == DELAYED_MESSAGE
+        is_delayed = exchange.type == DELAYED_EXCHANGE_TYPE
         delayed_summary = (
             self.cluster.adapter().messages().delayed_summary((self.vhost, name)) if is_delayed else None
         )

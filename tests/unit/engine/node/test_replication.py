@@ -38,7 +38,7 @@ def test_entries_pinned_for_a_follower_are_released_when_unpinned(replication: R
     consensus = SimpleNamespace(
         has=lambda group: True,
         pinned_index=lambda group: pinned[0],
-        make_snapshot=lambda group, at, state, keep_from: Snapshot(group, at, 1, b"", state, keep_from),
+        create_snapshot=lambda group, at, state, keep_from: Snapshot(group, at, 1, b"", state, keep_from),
         compact=lambda snapshot: None,
     )
     replication.multi = cast(MultiRaft, consensus)

@@ -13,7 +13,11 @@ from brokers.embedded.engine.core.messages.blocks import MessageBlock
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.messages.formats import MessageFormat, message_format
 from brokers.embedded.engine.core.queue import entries
-from brokers.embedded.engine.core.queue.restore import build_restored_batch, encode_source_field, with_field
+from brokers.embedded.engine.core.queue.restore import (
+    build_restored_batch,
+    encode_restored_from_field,
+    with_field,
+)
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.session.leader import QueueLeader
@@ -54,7 +58,7 @@ def header_of(batch: bytes, index: int = 0) -> Any:
 @given(properties)
 def test_with_field_is_equivalent_to_annotate(given: BasicProperties) -> None:
     header = encode_header(given, 3)
-    field = encode_source_field("a backup:/q", 7)
+    field = encode_restored_from_field("a backup:/q", 7)
     assert with_field(header, RESTORED_FROM_HEADER.encode(), field) == rewrite_header(
         header, {RESTORED_FROM_HEADER: field}
     )

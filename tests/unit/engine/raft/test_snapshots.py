@@ -11,7 +11,7 @@ from tests.unit.engine.raft.cluster import Cluster, Member
 
 
 def compact(member: Member, index: int, keep_from: int, state: bytes = b"state") -> Snapshot:
-    snapshot = member.multi.make_snapshot(1, index, state, keep_from)
+    snapshot = member.multi.create_snapshot(1, index, state, keep_from)
     assert snapshot is not None
     member.disk.append(0, [snapshot])
     member.multi.compact(snapshot)
@@ -94,9 +94,9 @@ def test_no_local_snapshot_is_created_while_one_is_being_installed() -> None:
     while cluster[3].multi.status(1).last < 30:
         cluster[3].sync(cluster.now)
         cluster.run(0.01)
-    assert cluster[3].multi.make_snapshot(1, applied, b"", 1) is None
+    assert cluster[3].multi.create_snapshot(1, applied, b"", 1) is None
     cluster[3].sync(cluster.now)
-    assert cluster[3].multi.make_snapshot(1, applied, b"", 1) is None
+    assert cluster[3].multi.create_snapshot(1, applied, b"", 1) is None
 
 
 def test_follower_within_the_retained_log_needs_no_snapshot() -> None:
@@ -122,10 +122,10 @@ def test_snapshot_requires_an_applied_index() -> None:
     cluster = Cluster()
     cluster.elect(1)
     with pytest.raises(ValueError, match="beyond"):
-        cluster[1].multi.make_snapshot(1, 5, b"", 1)
+        cluster[1].multi.create_snapshot(1, 5, b"", 1)
     with pytest.raises(ValueError, match="keep_from 9"):
-        cluster[1].multi.make_snapshot(1, 1, b"", 9)
-    with pytest.raises(ValueError, match="make_snapshot"):
+        cluster[1].multi.create_snapshot(1, 1, b"", 9)
+    with pytest.raises(ValueError, match="create_snapshot"):
         cluster[1].multi.compact(Snapshot(1, 1, 1, Membership((1,)).encode(), b"", 1))
 
 

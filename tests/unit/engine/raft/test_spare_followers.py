@@ -139,7 +139,7 @@ def test_compaction_does_not_force_a_snapshot_on_the_spare_follower() -> None:
     propose(cluster, 3)
     leader = cluster[1]
     index = leader.multi.status(1).commit
-    snapshot = leader.multi.make_snapshot(1, index, b"state", index + 1)
+    snapshot = leader.multi.create_snapshot(1, index, b"state", index + 1)
     assert snapshot is not None
     leader.disk.append(0, [snapshot])
     leader.multi.compact(snapshot)

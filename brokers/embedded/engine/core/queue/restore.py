@@ -61,7 +61,7 @@ def build_restored_batch(
             if now_ms is not None:
                 header = _with_remaining_delay(header, block.stamp, now_ms)
             if source is not None:
-                header = _add_source_header(header, encode_source_field(source, position))
+                header = _add_source_header(header, encode_restored_from_field(source, position))
             prefix = message_prefix(route, header)
             add((prefix, route, header, body))
             size += len(prefix) + len(route) + len(header) + len(body)
@@ -77,7 +77,7 @@ def _add_source_header(header: bytes, field: bytes) -> bytes:
     return with_field(header, _NAME, field)
 
 
-def encode_source_field(source: str, position: int) -> bytes:
+def encode_restored_from_field(source: str, position: int) -> bytes:
     """Return the encoded ``x-restored-from`` field."""
     content = f"{source}@{position}".encode()
     return b"".join((bytes((len(_NAME),)), _NAME, b"S", len(content).to_bytes(4, "big"), content))

@@ -941,7 +941,7 @@ class Group:
 
     # -- Snapshots (7) -------------------------------------------------------------------------------
 
-    def make_snapshot(self, index: int, state: bytes, keep_from: int) -> Snapshot | None:
+    def create_snapshot(self, index: int, state: bytes, keep_from: int) -> Snapshot | None:
         """Return a snapshot of ``state`` at ``index`` that retains the entries from ``keep_from`` on.
 
         Return None if a newer snapshot from the leader is already in the log and about to replace ``state``.
@@ -979,13 +979,13 @@ class Group:
         """Drop the entries below ``snapshot.keep_from``.
 
         Raises:
-            ValueError: If the snapshot is not from ``make_snapshot``, or does not match the committed log.
+            ValueError: If the snapshot is not from ``create_snapshot``, or does not match the committed log.
         """
         membership, base = decode_membership(snapshot.membership)
         if base is None:
             raise ValueError(
                 f"cannot compact the log of Raft group {self.id}: the snapshot was not made with "
-                "make_snapshot()"
+                "create_snapshot()"
             )
         if snapshot.index > self.commit_index or self.log.term(snapshot.index) != snapshot.term:
             raise ValueError(
@@ -1038,7 +1038,7 @@ class Group:
         base = decode_membership(snapshot.membership)[1]
         if base is None:
             raise ValueError(
-                f"snapshot {snapshot.index} of group {self.id} was not made with make_snapshot()"
+                f"snapshot {snapshot.index} of group {self.id} was not made with create_snapshot()"
             )
         keep_from = snapshot.keep_from
         runs = merge([(keep_from - 1, base), *self.log.runs(keep_from, snapshot.index)])

@@ -249,7 +249,7 @@ class MultiRaft:
         """Stop giving the election of ``group`` priority over those of other groups."""
         self._elections.deprioritize(group)
 
-    def make_snapshot(self, group: int, index: int, state: bytes, keep_from: int) -> Snapshot | None:
+    def create_snapshot(self, group: int, index: int, state: bytes, keep_from: int) -> Snapshot | None:
         """Return a snapshot record of ``state`` at ``index`` that retains the entries from ``keep_from`` on.
 
         Return None if a newer snapshot from the leader is about to replace ``state``.
@@ -257,7 +257,7 @@ class MultiRaft:
         Raises:
             ValueError: If ``index`` is not applied yet, or ``keep_from`` is not in the log.
         """
-        return self._groups[group].make_snapshot(index, state, keep_from)
+        return self._groups[group].create_snapshot(index, state, keep_from)
 
     def compact(self, snapshot: Snapshot) -> None:
         """Drop the entries below ``keep_from`` of a stored snapshot. See ``Group.compact``."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.routing.budget import WorkBudget
     from brokers.embedded.engine.core.routing.tables import Headers, RoutingTable
 
-DELAYED_MESSAGE = "x-delayed-message"
+DELAYED_EXCHANGE_TYPE = "x-delayed-message"
 DELAYED_TYPE = "x-delayed-type"
 DELAY_HEADER = "x-delay"
 MAX_DELAY_MS = MAX_TTL_MS
@@ -39,7 +39,7 @@ def check_delayed_arguments(arguments: Arguments, types: Collection[str]) -> Non
         raise errors.precondition_failed(
             "Invalid argument, 'x-delayed-type' must be an existing exchange type"
         )
-    if type_ == DELAYED_MESSAGE:
+    if type_ == DELAYED_EXCHANGE_TYPE:
         raise errors.precondition_failed(
             "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'"
         )

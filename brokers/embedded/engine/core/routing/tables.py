@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.metadata.topology import Binding, BindingKey, 
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.consistent_hash import CONSISTENT_HASH, ConsistentHashTable
-from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE, DELAYED_TYPE, DelayedTable
+from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, DELAYED_TYPE, DelayedTable
 from brokers.embedded.engine.core.routing.local_random import LOCAL_RANDOM
 from brokers.embedded.engine.core.routing.modulus_hash import MODULUS_HASH, ModulusHashTable
 from brokers.embedded.engine.core.routing.topic import TopicTrie
@@ -246,7 +246,7 @@ TABLES: Mapping[str, Callable[[Arguments], RoutingTable]] = {
     CONSISTENT_HASH: ConsistentHashTable,
     MODULUS_HASH: lambda arguments: ModulusHashTable(),
     LOCAL_RANDOM: lambda arguments: FanoutTable(),  # The router chooses one of the matches.
-    DELAYED_MESSAGE: _create_delayed_table,
+    DELAYED_EXCHANGE_TYPE: _create_delayed_table,
     DEDUPLICATION: lambda arguments: FanoutTable(),
 }
 """The supported exchange types, each with a factory that builds its table from the declaration's arguments."""
@@ -254,7 +254,9 @@ TABLES: Mapping[str, Callable[[Arguments], RoutingTable]] = {
 
 def routing_type(exchange: Exchange) -> str:
     """Return the type by which ``exchange`` matches its bindings. A delayed exchange names it in an argument."""
-    return str(exchange.arguments.get(DELAYED_TYPE)) if exchange.type == DELAYED_MESSAGE else exchange.type
+    return (
+        str(exchange.arguments.get(DELAYED_TYPE)) if exchange.type == DELAYED_EXCHANGE_TYPE else exchange.type
+    )
 
 
 def create_table(type_: str, arguments: Arguments) -> RoutingTable:

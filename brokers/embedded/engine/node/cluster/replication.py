@@ -180,7 +180,7 @@ class Replication:
 
         Do nothing if a later snapshot from the leader is about to replace the state.
         """
-        snapshot = self.multi.make_snapshot(group, index, state, keep_from)
+        snapshot = self.multi.create_snapshot(group, index, state, keep_from)
         if snapshot is None:
             return
         self.log.append([snapshot], self._token)

@@ -33,7 +33,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     QueueInfo,
     ResourceKind,
 )
-from brokers.embedded.engine.core.routing.delayed import DELAYED_MESSAGE
+from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
 
 def declare_exchange(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -60,7 +60,7 @@ def declare_exchange(state: MetadataState, command: Command) -> tuple[object, li
         )
         return {"created": False}, []
     delay_events: list[Event] = []
-    if exchange.type == DELAYED_MESSAGE:
+    if exchange.type == DELAYED_EXCHANGE_TYPE:
         replicas = place_replicas(state, get_mapping(command, "place"))
         delay_events = state.add_queue(_new_delay_queue(state, exchange, replicas))
     vhost.add_exchange(exchange)
