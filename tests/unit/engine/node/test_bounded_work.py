@@ -284,6 +284,16 @@ def test_the_policies_of_a_virtual_host_have_a_total_work_limit(run: Run) -> Non
     run(scenario)
 
 
+def test_the_definition_of_a_policy_has_a_size_limit(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        for value in ([0] * 100, {"nested": [[0] * 10] * 10}, "x" * 5000):
+            with pytest.raises(ControlError, match="use at most"):
+                await broker.call("set_policy", name="p", pattern="", definition={"ha-params": value})
+        await broker.call("set_policy", name="p", pattern="", definition={"ha-params": ["rabbit@host"] * 9})
+
+    run(scenario)
+
+
 def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client, view = await broker.connect(), broker.api.view

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Literal
 
 from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.table import encode_table
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
@@ -33,6 +34,8 @@ ALTERNATE_EXCHANGE = "alternate-exchange"
 TARGET_GROUP_SIZE = "target-group-size"
 MAX_POLICY_STEPS = 100_000
 """The work that all policies of a virtual host may need for one name. Operator policies may need as much again."""
+MAX_DEFINITION_BYTES = 4096
+MAX_DEFINITION_VALUES = 64
 
 
 @dataclass(frozen=True)
@@ -151,6 +154,7 @@ def check_policy(policy: Policy, operator: bool) -> None:
         )
     if not policy.definition:
         raise errors.precondition_failed("the definition of a policy must not be empty")
+    _check_definition_size(policy.definition)
     for key, value in policy.definition.items():
         if operator and key not in (*OPERATOR_KEYS, *IGNORED_KEYS):
             raise errors.precondition_failed(
@@ -159,6 +163,26 @@ def check_policy(policy: Policy, operator: bool) -> None:
         problem = _validate_setting(key, value)
         if problem is not None:
             raise errors.precondition_failed(f"invalid value {value!r} of policy setting '{key}': {problem}")
+
+
+def _check_definition_size(definition: Mapping[str, object]) -> None:
+    """Limit a definition, because the statistics of every matching queue contain a copy of it."""
+    values = list(definition.values())
+    for value in values:
+        if len(values) > MAX_DEFINITION_VALUES:
+            raise errors.precondition_failed(
+                f"the definition of a policy has too many values; use at most {MAX_DEFINITION_VALUES}"
+            )
+        if isinstance(value, dict | list):
+            values.extend(value.values() if isinstance(value, dict) else value)
+    try:
+        size = len(encode_table(definition))
+    except ValueError as error:
+        raise errors.precondition_failed(f"invalid policy definition: {error}") from error
+    if size > MAX_DEFINITION_BYTES:
+        raise errors.precondition_failed(
+            f"the definition of a policy has {size} bytes; use at most {MAX_DEFINITION_BYTES}"
+        )
 
 
 def _validate_setting(key: str, value: object) -> str | None:
