@@ -26,6 +26,7 @@ from brokers.embedded.engine.node.cluster.peers import JSON
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.tls import RELOAD_INTERVAL_S
+from brokers.embedded.engine.node.pacing import CallPacer
 from brokers.embedded.engine.node.queues.scrub import Scrub, digest
 from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 
@@ -58,6 +59,7 @@ class NodeApi(ManagementApi):
         self.view = view
         self._recorded_calls = RecordedCalls(self._metadata, self._calls, self._broker.activity)
         self._authentication = AuthenticationApi(cluster, messaging)
+        self._call_pacer = CallPacer()
         self.watch = view.watch
         self._nodes = nodes
         self._scrub = scrub
@@ -68,7 +70,9 @@ class NodeApi(ManagementApi):
     async def call(self, method: str, params: Params) -> object:
         """Execute the call of a control client, after checking the user on whose behalf it was made."""
         if (login := params.get("required_login")) is not None:
-            await self._authentication.check_login(validate(login, api.RequiredLogin, "required_login"))
+            required = validate(login, api.RequiredLogin, "required_login")
+            await self._call_pacer.pace(required.user)
+            await self._authentication.check_login(required)
         return await self._recorded_calls.call(method, params)
 
     async def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the routing of dead letters, delayed messages and replays from monopolizing the event loop."""
+"""Keeps control calls and the routing of stored messages from monopolizing the event loop."""
 
 from __future__ import annotations
 
@@ -22,6 +22,22 @@ class Pacer:
         if monotonic() >= self._until:
             await asyncio.sleep(0)
             self._until = monotonic() + SLICE_S
+
+
+class CallPacer:
+    """Spreads each user's concurrent calls over event loop iterations, so that their costs do not add up in one."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+
+    async def pace(self, user: str) -> None:
+        """Wait for an iteration in which the first call of ``user`` started less than ``SLICE_S`` ago."""
+        while user in self._until:
+            if monotonic() < self._until[user]:
+                return
+            await asyncio.sleep(0)
+        self._until[user] = monotonic() + SLICE_S
+        asyncio.get_running_loop().call_soon(self._until.pop, user)
 
 
 class OverBudgetBackoff:

@@ -294,6 +294,19 @@ def test_the_definition_of_a_policy_has_a_size_limit(run: Run) -> None:
     run(scenario)
 
 
+def test_slow_calls_of_one_user_start_in_separate_turns(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        await broker.connect()
+        login = {**await broker.call("describe_login", user="guest"), "user": "guest"}
+        monkeypatch.setattr(pacing, "SLICE_S", 0)
+        calls = [asyncio.create_task(broker.call("ping", required_login=login)) for _ in range(5)]
+        await asyncio.sleep(0)
+        assert sum(call.done() for call in calls) == 1
+        await asyncio.gather(*calls)
+
+    run(scenario)
+
+
 def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client, view = await broker.connect(), broker.api.view
