@@ -17,6 +17,8 @@ from brokers.patterns import matchers
 from brokers.patterns.matchers import ByteTable, Matcher, Positions, Text
 
 MAX_PATTERN_BYTES: Final = 16_384
+MAX_TOKENS: Final = 4096
+"""Limits the time to compile: a token costs as much as 20 steps of a match. A run of literal text is one token."""
 MAX_NESTING: Final = 32
 MAX_REPEAT: Final = 65_535
 MAX_NAME_BYTES: Final = 255
@@ -148,6 +150,7 @@ class _Parser:
     def __init__(self, source: str) -> None:
         self._source = source
         self._offset = 0
+        self._token_count = 0
 
     def parse_group(
         self, depth: int = 0, flags: frozenset[str] = frozenset(), is_reversed: bool = False
@@ -160,6 +163,9 @@ class _Parser:
         can_repeat = False
         while token := _TOKEN.match(self._source, self._offset):
             self._offset, text, kind = token.end(), token[0], token.lastgroup
+            self._token_count += 1
+            if self._token_count > MAX_TOKENS:
+                raise PatternError(f"it has too many operators and literals; use fewer than {MAX_TOKENS}")
             if kind == "end":
                 branches.append(matchers.sequence(parts[::-1] if is_reversed else parts))
                 parts, can_repeat = [], False

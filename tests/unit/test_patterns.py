@@ -150,6 +150,11 @@ def test_memory_is_proportional_to_the_length(part: str) -> None:
         tracemalloc.stop()
 
 
+def test_parsing_stops_at_the_token_limit() -> None:
+    with pytest.raises(PatternError, match="too many operators"):
+        Regex("|" * MAX_PATTERN_BYTES)
+
+
 def test_wildcards_match_as_in_the_shell() -> None:
     random = Random(0)
     for _ in range(1000):
