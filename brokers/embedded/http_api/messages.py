@@ -21,6 +21,8 @@ MAX_ITEM_BYTES: Final = 512 << 10
 """The size limit of a body that describes one resource. A node decodes and replicates it in one step."""
 MAX_JSON_VALUES: Final = MAX_ITEM_BYTES // 2
 """Parsing ``[{},{},...]`` needs 25 times its size, so a size limit alone does not limit the memory enough."""
+MAX_ITEM_VALUES: Final = 10_000
+"""The JSON values of one resource or message. A node converts each of them several times in one step."""
 MAX_REPORTED_ERRORS: Final = 100
 _SCAN_BYTES: Final = 64 << 10
 
@@ -104,7 +106,7 @@ class Request:
         if is_size_limited and len(self.http.body) > MAX_ITEM_BYTES:
             raise bad_request(f"The body has {len(self.http.body)} bytes; use at most {MAX_ITEM_BYTES}")
         try:
-            return model.model_validate(self.json())
+            return model.model_validate(self.json(MAX_ITEM_VALUES))
         except ValidationError as error:
             if error.error_count() > MAX_REPORTED_ERRORS:
                 raise bad_request(f"The body has {error.error_count()} invalid values") from None

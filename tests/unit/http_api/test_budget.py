@@ -25,9 +25,16 @@ from brokers.embedded.http_api.budget import ProcessBudget
 from brokers.embedded.http_api.errors import ApiError
 from brokers.embedded.http_api.gateway import RequestAbandoned, RequestGateway
 from brokers.embedded.http_api.listing import list_response
-from brokers.embedded.http_api.messages import MAX_JSON_VALUES, HttpRequest, Request, Response
+from brokers.embedded.http_api.messages import (
+    MAX_ITEM_VALUES,
+    MAX_JSON_VALUES,
+    HttpRequest,
+    Request,
+    Response,
+)
 from brokers.embedded.http_api.prometheus.app import MetricsApp
 from brokers.embedded.http_api.resources import ROUTES
+from brokers.embedded.http_api.resources.policies import PolicyBody
 from brokers.embedded.http_api.server.connection import HttpConnection, server_config
 from brokers.utils.fair_budget import FairBudget, FairSemaphore
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -154,6 +161,12 @@ def test_json_values_are_limited_except_in_strings() -> None:
     document["items"] = [0] * MAX_JSON_VALUES
     with pytest.raises(ApiError, match="too many JSON values"):
         request_with(body=json.dumps(document).encode()).json()
+
+
+def test_one_resource_has_a_lower_limit_of_values() -> None:
+    document = {"pattern": "", "definition": {"ha-params": [0] * MAX_ITEM_VALUES}}
+    with pytest.raises(ApiError, match="too many JSON values"):
+        request_with(body=json.dumps(document).encode()).parse(PolicyBody)
 
 
 def test_long_query_options_do_not_multiply_the_work() -> None:
