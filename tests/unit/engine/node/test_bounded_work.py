@@ -307,6 +307,16 @@ def test_slow_calls_of_one_user_start_in_separate_turns(run: Run, monkeypatch: p
     run(scenario)
 
 
+def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        for declare in (m.QueueDeclare, m.ExchangeDeclare):
+            client = await broker.connect()
+            client.send(declare("large", arguments={"list": [None] * 1000}))
+            assert "too many values" in (await client.expect(m.ChannelClose)).reply_text
+
+    run(scenario)
+
+
 def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client, view = await broker.connect(), broker.api.view

@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.global_parameters import check_global_parameter
 from brokers.embedded.engine.core.metadata.passwords import parse_hash
 from brokers.embedded.engine.core.metadata.policies import Policy, check_limits, check_policy
+from brokers.embedded.engine.core.metadata.table_limits import MAX_ARGUMENT_VALUES, check_value_count
 from brokers.embedded.engine.core.metadata.topology import (
     DEFAULT_VHOST,
     Binding,
@@ -305,6 +306,7 @@ def declare_exchange(
 
     ``size``, ``nodes`` and ``local`` place a delayed exchange's internal queue (see ``declare_queue``).
     """
+    check_value_count(exchange.arguments, MAX_ARGUMENT_VALUES, "the arguments of an exchange")
     return {
         "op": "declare_exchange",
         **fields_to_json(exchange),
@@ -337,6 +339,7 @@ def declare_queue(queue: QueueInfo, size: int = 0, nodes: Collection[int] = (), 
     nodes), where ``local`` is the client's node. The choice is made when the command is applied, so that
     concurrent declarations on different nodes are still spread evenly.
     """
+    check_value_count(queue.arguments, MAX_ARGUMENT_VALUES, "the arguments of a queue")
     fields = fields_to_json(queue)
     del fields["group"]
     return {

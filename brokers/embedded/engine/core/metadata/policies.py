@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.table import encode_table
+from brokers.embedded.engine.core.metadata.table_limits import check_value_count
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
@@ -167,14 +168,7 @@ def check_policy(policy: Policy, operator: bool) -> None:
 
 def _check_definition_size(definition: Mapping[str, object]) -> None:
     """Limit a definition, because the statistics of every matching queue contain a copy of it."""
-    values = list(definition.values())
-    for value in values:
-        if len(values) > MAX_DEFINITION_VALUES:
-            raise errors.precondition_failed(
-                f"the definition of a policy has too many values; use at most {MAX_DEFINITION_VALUES}"
-            )
-        if isinstance(value, dict | list):
-            values.extend(value.values() if isinstance(value, dict) else value)
+    check_value_count(definition, MAX_DEFINITION_VALUES, "the definition of a policy")
     try:
         size = len(encode_table(definition))
     except ValueError as error:
