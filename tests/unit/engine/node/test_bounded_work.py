@@ -202,7 +202,7 @@ def test_a_lost_connection_is_released_later_in_an_overrun_turn_and_loses_no_mes
         deferred: list[Callable[[], None]] = []
         with monkeypatch.context() as patch:
             overrun(patch)
-            patch.setattr(broker.node.broker.slice, "defer", deferred.append)
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, lane: deferred.append(action))
             client.socket.connection_lost(None)
         await broker.call("publish", routing_key="q", payload="m")
         await until(lambda: connection.channels[1].consumers["tag"].buffered)
