@@ -19,7 +19,7 @@ from brokers.embedded.http_api import dispatch, login_queue
 from brokers.embedded.http_api.asgi import ManagementApp
 from brokers.embedded.http_api.errors import ApiError
 from brokers.embedded.http_api.gateway import Gateway
-from brokers.embedded.http_api.listing import list_response
+from brokers.embedded.http_api.listing import filter_by_pattern, list_response
 from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
 from brokers.embedded.http_api.server import connection
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -162,5 +162,7 @@ def test_name_filter_does_bounded_work() -> None:
     with pytest.raises(ApiError, match="Pagination parameters are invalid"):
         count_matches("(", "(")
     assert count_matches("^(a+)+$", "a" * 40 + "!") == 0
-    with pytest.raises(ApiError, match="takes too long"):
+    with pytest.raises(ApiError, match="Pagination parameters are invalid"):
         count_matches("(a*)*" * 100 + "b", "a" * 255)
+    with pytest.raises(ApiError, match="takes too long"):
+        filter_by_pattern([{"name": str(number)} for number in range(1000)], "(){8000}")
