@@ -202,7 +202,7 @@ def test_a_lost_connection_is_released_later_in_an_overrun_turn_and_loses_no_mes
         deferred: list[Callable[[], None]] = []
         with monkeypatch.context() as patch:
             overrun(patch)
-            patch.setattr(broker.node.broker.slice, "defer", deferred.append)
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, lane: deferred.append(action))
             client.socket.connection_lost(None)
         await broker.call("publish", routing_key="q", payload="m")
         await until(lambda: connection.channels[1].consumers["tag"].buffered)
@@ -280,6 +280,39 @@ def test_the_policies_of_a_virtual_host_have_a_total_work_limit(run: Run) -> Non
             await broker.call("set_policy", name="excess", **policy)
         await broker.call("set_policy", name="p0", priority=1, **policy)
         await broker.call("set_operator_policy", name="limit", **policy)
+
+    run(scenario)
+
+
+def test_the_definition_of_a_policy_has_a_size_limit(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        for value in ([0] * 100, {"nested": [[0] * 10] * 10}, "x" * 5000):
+            with pytest.raises(ControlError, match="use at most"):
+                await broker.call("set_policy", name="p", pattern="", definition={"ha-params": value})
+        await broker.call("set_policy", name="p", pattern="", definition={"ha-params": ["rabbit@host"] * 9})
+
+    run(scenario)
+
+
+def test_slow_calls_of_one_user_start_in_separate_turns(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        await broker.connect()
+        login = {**await broker.call("describe_login", user="guest"), "user": "guest"}
+        monkeypatch.setattr(pacing, "SLICE_S", 0)
+        calls = [asyncio.create_task(broker.call("ping", required_login=login)) for _ in range(5)]
+        await asyncio.sleep(0)
+        assert sum(call.done() for call in calls) == 1
+        await asyncio.gather(*calls)
+
+    run(scenario)
+
+
+def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        for declare in (m.QueueDeclare, m.ExchangeDeclare):
+            client = await broker.connect()
+            client.send(declare("large", arguments={"list": [None] * 1000}))
+            assert "too many values" in (await client.expect(m.ChannelClose)).reply_text
 
     run(scenario)
 
